@@ -32,7 +32,7 @@ func (conn *Conn) Start(info inspect.Call, consumers ...Consumer) inspect.Inspec
 		}
 	}
 	if info.IsJSON {
-		return &jsonCall{call: c}
+		return &jsonCall{call: c, responses: splitter{recordDepth: c.method.jsonRecords.depth()}}
 	}
 	return c
 }
@@ -58,9 +58,10 @@ type message struct {
 	token    string // see Request.Token
 
 	// The remaining fields are used only for a response.
-	prefix      prefix
-	isUnwanted  bool // no consumer needs the rest
-	isUnwrapped bool // the start of a RangeStream's envelope has been removed
+	prefix        prefix
+	isUnwanted    bool // no consumer needs the rest
+	isUnwrapped   bool // the start of a RangeStream's envelope has been removed
+	isAfterRecord bool // a JSON response has been decoded up to the end of a record
 }
 
 // lose gives up on m, and releases its memory.

@@ -1,11 +1,13 @@
 package decode
 
 // This file decodes the calls of etcd's JSON gateway. They carry the same messages as gRPC calls, so the
-// consumers see no difference, except that a list is buffered whole.
+// consumers see no difference.
 
 import (
 	"bytes"
 	"encoding/json"
+	"slices"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -21,6 +23,12 @@ const jsonPrefixLen = 256
 // Like etcd, ignore unknown fields. protojson rejects a field that occurs twice, which makes a request
 // unambiguous.
 var jsonOptions = protojson.UnmarshalOptions{DiscardUnknown: true}
+
+// A jsonArray is the text that opens and closes a message that has nothing but an array of records.
+type jsonArray struct{ opening, closing string }
+
+// depth returns the number of objects that enclose the array.
+func (a jsonArray) depth() int { return strings.Count(a.opening, "{") }
 
 // A jsonCall is the [inspect.Inspector] of a gateway call.
 type jsonCall struct {
@@ -39,8 +47,8 @@ type jsonCall struct {
 func (c *jsonCall) RequestData(data []byte, _ int, _ bool) {
 	for len(data) > 0 && c.wantsRequest {
 		var part []byte
-		var isLast bool
-		part, data, isLast = c.requests.cut(data)
+		var end boundary
+		part, data, end = c.requests.cut(data)
 
 		m := &c.request
 		if c.requests.isMalformed || c.requests.numObjects > maxTxnParts {
@@ -49,7 +57,7 @@ func (c *jsonCall) RequestData(data []byte, _ int, _ bool) {
 			c.buffer(m, append(m.buffered, part...))
 		}
 
-		if text := m.buffered; isLast || c.requests.isMalformed {
+		if text := m.buffered; end == endOfMessage || c.requests.isMalformed {
 			c.endRequest(c.requests.size, func(request proto.Message) (int, bool) {
 				return c.requests.numObjects, jsonOptions.Unmarshal(text, request) == nil
 			})
@@ -63,8 +71,8 @@ func (c *jsonCall) ResponseData(data []byte, _ int, _ bool) {
 	c.isAfterLineBreak = bytes.HasSuffix(data, []byte("\n"))
 	for len(data) > 0 {
 		var part []byte
-		var isLast bool
-		if part, data, isLast = c.responses.cut(data); len(part) == 0 {
+		var end boundary
+		if part, data, end = c.responses.cut(data); len(part) == 0 {
 			continue
 		}
 
@@ -72,9 +80,38 @@ func (c *jsonCall) ResponseData(data []byte, _ int, _ bool) {
 		if m := &c.response; c.wantsRecords(c.responses.size) {
 			c.buffer(m, append(m.buffered, part...))
 		}
-		if isLast {
+		switch end {
+		case endOfRecord:
+			c.decodeBuffered(c.method.jsonRecords.closing)
+		case endOfMessage:
+			c.decodeBuffered("")
 			c.endJSONResponse()
 		}
+	}
+}
+
+// decodeBuffered decodes the buffered part of the response, which closing completes to a message. For
+// example, `{"kvs":[A,B],"count":"2"}` is decoded as `{"kvs":[A]}`, `{"kvs":[B]}` and `{"kvs":[],"count":"2"}`.
+func (c *jsonCall) decodeBuffered(closing string) {
+	m := &c.response
+	if len(m.buffered) == 0 {
+		return
+	}
+
+	var opening string
+	if m.isAfterRecord {
+		opening = c.method.jsonRecords.opening
+	} else if _, hasHeader := jsonHeader(c.start); !hasHeader {
+		return // an error, whose details are an array too
+	}
+	text := slices.Concat([]byte(opening), bytes.TrimLeft(m.buffered, ", \t\r\n"), []byte(closing))
+	m.isAfterRecord = true
+	c.buffer(m, nil)
+
+	if part := c.method.newResponse(); c.unmarshalResponse(text, part) == nil {
+		c.emit(part)
+	} else {
+		c.lose(m, Unreadable)
 	}
 }
 
@@ -92,13 +129,6 @@ func (c *jsonCall) endJSONResponse() {
 		return
 	}
 
-	if text := c.response.buffered; len(text) > 0 {
-		if part := c.method.newResponse(); c.unmarshalResponse(text, part) == nil {
-			c.emit(part)
-		} else {
-			c.lose(&c.response, Unreadable)
-		}
-	}
 	c.revision = max(c.revision, header.Revision)
 	c.endResponse(header)
 }

@@ -162,6 +162,7 @@ func TestJSONCall_ErrorIsNoResponse(t *testing.T) {
 	}{
 		"etcd 3.5":         {`{"error":"compacted","code":11,"message":"compacted"}`, 3, "11 false"},
 		"etcd 3.6":         {`{"code":5,"message":"requested lease not found"}`, 5, "5 false"},
+		"details":          {`{"code":5,"details":[{},{}]}`, 3, "5 false"},
 		"long message":     {`{"error":"` + strings.Repeat("x", jsonPrefixLen) + `","code":11}`, 3, "2 false"},
 		"no gateway":       {"404 page not found\n", 5, "2 false"},
 		"compressed":       {"\x1f\x8b{}", 0, "-1 true"},
@@ -189,6 +190,29 @@ func TestJSONCall_KeepsHeaderOfLostResponse(t *testing.T) {
 		}, `{`+jsonHeaderField+`,"kvs":[{"value":"`+value+`"}]}`, 64<<10)
 		assert.Equal(t, []recordedResponse{{Response: Response{wantHeader, want}}}, r.responses)
 		assert.Zero(t, conn.bytes)
+	}
+}
+
+func TestJSONCall_BuffersOneRecordOfLongResponse(t *testing.T) {
+	const numRecords = 3 * maxConnBytes >> 20
+	record := `{"key":"YQ==","value":"` + strings.Repeat("A", 1<<20) + `"}`
+	repeat := func(item string) string { return item + strings.Repeat(", "+item, numRecords-1) }
+	for method, body := range map[string]string{
+		rangeMethod: `{` + jsonHeaderField + `,"kvs":[` + repeat(record) + `],"more":true}`,
+		watchMethod: `{"result":{` + jsonHeaderField + `,"events":[` + repeat(`{"kv":`+record+`}`) + `]}}`,
+	} {
+		r, conn := &recorder{}, new(Budget).NewConn()
+		call := conn.Start(inspect.Call{Method: method, IsJSON: true}, r)
+		feedJSON(func(data []byte, size int, isLast bool) {
+			call.ResponseData(data, size, isLast)
+			require.Less(t, conn.bytes, 2*len(record))
+		}, body, 64<<10)
+
+		require.Len(t, r.responses, 1)
+		require.Equal(t, NoLoss, r.responses[0].Loss)
+		list, _ := r.responses[0].merged.(*pb.RangeResponse)
+		watch, _ := r.responses[0].merged.(*pb.WatchResponse)
+		assert.Equal(t, numRecords, len(list.GetKvs())+len(watch.GetEvents()), method)
 	}
 }
 

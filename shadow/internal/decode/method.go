@@ -11,6 +11,8 @@ type method struct {
 	// hasParts is set if each record of a response is a field of its own. Other responses are decoded
 	// whole, because what their records mean depends on whether the call changed anything.
 	hasParts bool
+	// jsonRecords is the zero value unless the gateway's responses are decoded in parts too.
+	jsonRecords jsonArray
 	// isWrapped is set if each response wraps a RangeResponse in its only field.
 	isWrapped bool
 	// hasManyRequests is set if the client can send more than one request.
@@ -20,6 +22,7 @@ type method struct {
 var methods = map[string]method{
 	pb.KV_Range_FullMethodName: {
 		newRequest: newMessage[pb.RangeRequest], newResponse: newMessage[pb.RangeResponse], hasParts: true,
+		jsonRecords: jsonArray{`{"kvs":[`, `]}`},
 	},
 	pb.KV_RangeStream_FullMethodName: {
 		newRequest: newMessage[pb.RangeRequest], newResponse: newMessage[pb.RangeResponse], hasParts: true,
@@ -32,7 +35,7 @@ var methods = map[string]method{
 	},
 	pb.Watch_Watch_FullMethodName: {
 		newRequest: newMessage[pb.WatchRequest], newResponse: newMessage[pb.WatchResponse], hasParts: true,
-		hasManyRequests: true,
+		jsonRecords: jsonArray{`{"result":{"events":[`, `]}}`}, hasManyRequests: true,
 	},
 }
 
