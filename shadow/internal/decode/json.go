@@ -20,6 +20,9 @@ import (
 // jsonPrefixLen has room for a header with four values of 20 digits, inside the envelope of a stream.
 const jsonPrefixLen = 256
 
+// jsonSpace holds the characters that JSON treats as white space.
+const jsonSpace = " \t\r\n"
+
 // Like etcd, ignore unknown fields. protojson rejects a field that occurs twice, which makes a request
 // unambiguous.
 var jsonOptions = protojson.UnmarshalOptions{DiscardUnknown: true}
@@ -59,7 +62,7 @@ func (c *jsonCall) RequestData(data []byte, _ int, _ bool) {
 
 		if text := m.buffered; end == endOfMessage || c.requests.isMalformed {
 			c.endRequest(c.requests.size, func(request proto.Message) (int, bool) {
-				return c.requests.numObjects, jsonOptions.Unmarshal(text, request) == nil
+				return c.requests.numObjects, unmarshalJSONRequest(text, request)
 			})
 			c.wantsRequest = c.wantsRequest && !c.requests.isMalformed
 		}
@@ -104,7 +107,7 @@ func (c *jsonCall) decodeBuffered(closing string) {
 	} else if _, hasHeader := jsonHeader(c.start); !hasHeader {
 		return // an error, whose details are an array too
 	}
-	text := slices.Concat([]byte(opening), bytes.TrimLeft(m.buffered, ", \t\r\n"), []byte(closing))
+	text := slices.Concat([]byte(opening), bytes.TrimLeft(m.buffered, ","+jsonSpace), []byte(closing))
 	m.isAfterRecord = true
 	c.buffer(m, nil)
 

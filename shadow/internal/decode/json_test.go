@@ -71,10 +71,12 @@ func TestJSONCall_YieldsSameMessagesAsGRPCCall(t *testing.T) {
 func TestJSONCall_ReadsRequestsAsClientsWriteThem(t *testing.T) {
 	want := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("b"), Limit: 5, SortOrder: pb.RangeRequest_DESCEND}
 	for name, body := range map[string]string{
-		"white space":   "\r\n {\"key\": \"YQ==\", \"range_end\": \"Yg==\",\n\"limit\": 5, \"sort_order\": 2}\n",
-		"camel case":    `{"key":"YQ==","rangeEnd":"Yg==","limit":"5","sortOrder":"DESCEND"}`,
-		"unknown field": `{"x":["}\"}\\",{}],"key":"YQ==","range_end":"Yg==","limit":5,"sort_order":2}`,
-		"second object": `{"key":"YQ==","range_end":"Yg==","limit":5,"sort_order":2}{"key":"Yw=="}`,
+		"white space":    "\r\n {\"key\": \"YQ==\", \"range_end\": \"Yg==\",\n\"limit\": 5, \"sort_order\": 2}\n",
+		"camel case":     `{"key":"YQ==","rangeEnd":"Yg==","limit":"5","sortOrder":"DESCEND"}`,
+		"unknown field":  `{"x":["}\"}\\",{}],"key":"YQ==","range_end":"Yg==","limit":5,"sort_order":2}`,
+		"line breaks":    `{"key" : "YQ==\n","rangeEnd":"Y\r\ng==\u000a","limit":5,"sort_order":2}`,
+		"array of bytes": `{"x":["key","Yw=="],"k\ney":"Yw==","key":[97],"range_end":"Yg","limit":5,"sort_order":2}`,
+		"second object":  `{"key":"YQ==","range_end":"Yg==","limit":5,"sort_order":2}{"key":"Yw=="}`,
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, size := range []int{1, len(body)} {
@@ -87,11 +89,25 @@ func TestJSONCall_ReadsRequestsAsClientsWriteThem(t *testing.T) {
 	}
 }
 
+func TestJSONCall_ReadsLineBreaksInEveryFieldOfTransaction(t *testing.T) {
+	const body = `{"compare":[{"key":"YQ==%s","value":"Yg==%s"}],"failure":[{"request_txn":{"success":[` +
+		`{"request_put":{"key":"Yw==%s","value":"ZA==%s"}},{"request_range":{"range_end":"ZQ==%s"}}]}}]}`
+	var requests []proto.Message
+	for _, suffix := range []string{"", `\n`} {
+		r := &recorder{}
+		feedJSON(startJSON(txnMethod, r).RequestData, strings.ReplaceAll(body, "%s", suffix))
+		require.Equal(t, NoLoss, r.requests[0].Loss)
+		requests = append(requests, r.requests[0].Message)
+	}
+	requireEqualMessages(t, requests[0], requests[1])
+}
+
 func txnWithObjects(n int) string { return `{"compare":[{}` + strings.Repeat(`,{}`, n-2) + `]}` }
 
 func TestJSONCall_RequestIsUnreadable(t *testing.T) {
 	for name, body := range map[string]string{
 		"duplicate field":     `{"compare":[],"compare":[]}`,
+		"duplicate key":       `{"compare":[{"key":"YQ==\n","key":"Yg==\n"}]}`,
 		"two spellings":       `{"compare":[{"range_end":"YQ==","rangeEnd":"Yg=="}]}`,
 		"two kinds of an op":  `{"success":[{"request_put":{},"request_range":{}}]}`,
 		"garbage before":      `x{}`,

@@ -33,7 +33,7 @@ const (
 // more messages.
 func (s *splitter) cut(data []byte) (part, rest []byte, end boundary) {
 	if s.depth == 0 {
-		data = bytes.TrimLeft(data, " \t\r\n")
+		data = bytes.TrimLeft(data, jsonSpace)
 		if s.isMalformed = s.isMalformed || (len(data) > 0 && data[0] != '{'); s.isMalformed || len(data) == 0 {
 			return nil, nil, noBoundary
 		}
