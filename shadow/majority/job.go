@@ -27,9 +27,9 @@ type job struct {
 }
 
 // newJob returns a job that has not started, and will verify claims of member.
-func (w *Watcher) newJob(s *watchState, member *cluster.Member, claims []claim.Claim) *job {
+func (w *Watcher) newJob(s *watchState, member *cluster.Member, l lane, claims []claim.Claim) *job {
 	return &job{
-		verification: verification{watcher: w, watchState: s, member: member, claims: claims},
+		verification: verification{watcher: w, watchState: s, member: member, lane: l, claims: claims},
 		done:         make(chan struct{}),
 		reason:       reasonUnverifiable, // runJob overwrites this unless the verification panics
 	}
@@ -125,6 +125,6 @@ func (w *Watcher) runJob(j *job) {
 	// finding damage would switch verification off just before the client retries.
 	if !j.sawMismatch.Load() {
 		j.duration = time.Since(startedAt)
-		w.overload.observe(time.Now(), j.duration)
+		w.overload[j.lane].observe(time.Now(), j.duration)
 	}
 }

@@ -70,3 +70,19 @@ func TestGate_SharesNoReadBetweenMembersOrRevisions(t *testing.T) {
 		assert.EqualValues(f.t, len(exchanges), f.numReads.Load()-before)
 	})
 }
+
+func TestGate_LargeListsLeaveSmallReadsProtected(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		put := &pb.PutRequest{Key: []byte("large"), Value: make([]byte, 300<<10)}
+		f.invoke(f.m1, exchange{putMethod, put, new(pb.PutResponse)})
+		f.storeOldKeys()
+		f.repeatEveryRead()
+		f.m2.SetBandwidth(200 << 10)
+		f.m3.SetBandwidth(200 << 10)
+
+		f.wantExchange(get("large"), expired)
+		f.reconnect()
+		f.wantExchange(get("large"), unprotected)
+		f.wantExchange(get("k1"), protected)
+	})
+}
