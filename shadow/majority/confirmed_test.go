@@ -2,13 +2,13 @@ package majority
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -26,14 +26,40 @@ import (
 // A countingTransport counts the reads of a verification, which are the only reads that name a revision.
 type countingTransport struct {
 	cluster.Transport
-	numReads *atomic.Int64
+	f *fixture
 }
 
 func (c countingTransport) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	if r, _ := req.(*pb.RangeRequest); r.GetRevision() > 0 || method == txnMethod {
-		c.numReads.Add(1)
+		c.f.numReads.Add(1)
 	}
 	return c.Transport.Invoke(ctx, method, req, resp, opts...)
+}
+
+func (c countingTransport) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if c.f.refusesWatches.Load() {
+		return nil, errors.ErrUnsupported
+	}
+	stream, err := c.Transport.NewStream(ctx, desc, method, opts...)
+	return delayedStream{stream, c.f, ctx.Done()}, err
+}
+
+// A delayedStream delivers no events while the fixture says so, like a watch behind a full link.
+type delayedStream struct {
+	grpc.ClientStream
+	f     *fixture
+	ended <-chan struct{}
+}
+
+func (s delayedStream) RecvMsg(resp any) error {
+	err := s.ClientStream.RecvMsg(resp)
+	if len(resp.(*pb.WatchResponse).Events) > 0 && s.f.delaysEvents.Load() {
+		<-s.ended
+		return context.Canceled
+	}
+	return err
 }
 
 // wantReads checks that e is protected, and how many reads that takes.

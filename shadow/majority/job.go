@@ -121,6 +121,11 @@ func (w *Watcher) runJob(j *job) {
 	startedAt := time.Now()
 	w.cfg.Guard.RunWithRecover(func() { j.reason = j.run(ctx) })
 
+	if j.lane.readsBack() {
+		w.endReadBack(j, startedAt)
+		return
+	}
+
 	// A difference takes extra reads to settle, which is no sign of overload. If that time counted,
 	// finding damage would switch verification off just before the client retries.
 	if !j.sawMismatch.Load() {

@@ -12,26 +12,37 @@ type lane int
 const (
 	smallRecords lane = iota
 	largeRecords
+	// These lanes read writes back. They never count as overloaded.
+	smallWrites
+	largeWrites
 	numLanes
 )
 
 // maxSmallBytes is the size of the largest verification that counts as small.
 const maxSmallBytes = 32 << 10
 
-// maxReadsInFlight limits the concurrent reads of each lane on one member.
-var maxReadsInFlight = [numLanes]int{smallRecords: 8, largeRecords: 8}
+// maxReadsInFlight limits the concurrent reads of each lane on one member. Small writes get far more,
+// or peers that are 70 ms away would limit all clients together to about 100 writes a second.
+var maxReadsInFlight = [numLanes]int{smallRecords: 8, largeRecords: 8, smallWrites: 128, largeWrites: 8}
+
+func (l lane) readsBack() bool { return l == smallWrites || l == largeWrites }
+
+// laneOfWrites returns the lane in which writes are read back whose requests have this many bytes.
+func laneOfWrites(size int) lane {
+	if size > maxSmallBytes {
+		return largeWrites
+	}
+	return smallWrites
+}
 
 // laneOfRecords returns the lane in which claims about records are verified.
 func laneOfRecords(claims []claim.Claim) lane {
-	if sizeOf(claims) > maxSmallBytes {
+	size := 0
+	for _, c := range claims {
+		size += c.Size
+	}
+	if size > maxSmallBytes {
 		return largeRecords
 	}
 	return smallRecords
-}
-
-func sizeOf(claims []claim.Claim) (bytes int) {
-	for _, c := range claims {
-		bytes += c.Size
-	}
-	return bytes
 }

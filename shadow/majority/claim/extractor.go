@@ -18,6 +18,9 @@ type Extractor struct {
 	list *listSplitter
 	// watchRevision is the revision in the latest header of a watch, which precedes the events.
 	watchRevision int64
+
+	changes        []Claim
+	changedNothing bool
 }
 
 // NewExtractor returns an Extractor that passes to emit the claims of the responses to request, which is
@@ -37,12 +40,14 @@ func (x *Extractor) AddPart(part proto.Message) {
 	case *pb.RangeResponse:
 		x.list.add(resp)
 	case *pb.PutResponse:
-		x.addPrevious(x.request.(*pb.PutRequest).GetKey(), resp.GetHeader().GetRevision(), resp.GetPrevKv())
+		x.addPut(x.request.(*pb.PutRequest), resp, resp.GetHeader().GetRevision())
 	case *pb.DeleteRangeResponse:
+		x.changedNothing = resp.GetDeleted() == 0
 		before := revisionBefore(resp.GetHeader(), resp.GetDeleted() > 0)
 		x.addDeletion(x.request.(*pb.DeleteRangeRequest), resp, before)
 	case *pb.TxnResponse:
 		numChanges := countChanges(resp.GetResponses()...)
+		x.changedNothing = numChanges == 0
 		progress := txnProgress{before: revisionBefore(resp.GetHeader(), numChanges > 0), numChanges: numChanges}
 		x.addTxn(x.request.(*pb.TxnRequest), resp, &progress)
 	case *pb.WatchResponse:
@@ -94,6 +99,11 @@ func OfEvent(event *mvccpb.Event, revision int64) Claim {
 	return c
 }
 
+func (x *Extractor) addPut(req *pb.PutRequest, resp *pb.PutResponse, revision int64) {
+	x.addChange(Claim{Kind: Put, Key: req.GetKey(), Revision: revision})
+	x.addPrevious(req.GetKey(), revision, resp.GetPrevKv())
+}
+
 // addPrevious emits a claim for the prev_kv, if any, of a change made at the given revision.
 func (x *Extractor) addPrevious(key []byte, revision int64, previous *mvccpb.KeyValue) {
 	if previous != nil {
@@ -104,6 +114,9 @@ func (x *Extractor) addPrevious(key []byte, revision int64, previous *mvccpb.Key
 // addDeletion claims that the range held exactly the returned prev_kvs, or that it was empty if
 // nothing was deleted.
 func (x *Extractor) addDeletion(req *pb.DeleteRangeRequest, resp *pb.DeleteRangeResponse, before int64) {
+	if resp.GetDeleted() > 0 {
+		x.addChange(Claim{Kind: Deletion, Key: req.GetKey(), End: req.GetRangeEnd(), Revision: before + 1})
+	}
 	if resp.GetDeleted() == 0 || len(resp.GetPrevKvs()) > 0 {
 		x.addRange(&pb.RangeRequest{Key: req.GetKey(), RangeEnd: req.GetRangeEnd(), Revision: before},
 			&pb.RangeResponse{Kvs: resp.GetPrevKvs()}, before)
@@ -155,7 +168,7 @@ func (x *Extractor) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, progress *t
 		case op.GetRequestTxn() != nil:
 			x.addTxn(op.GetRequestTxn(), result.GetResponseTxn(), progress)
 		default:
-			x.addPrevious(op.GetRequestPut().GetKey(), progress.before+1, result.GetResponsePut().GetPrevKv())
+			x.addPut(op.GetRequestPut(), result.GetResponsePut(), progress.before+1)
 			progress.numMade++
 		}
 	}

@@ -1,0 +1,143 @@
+package majority
+
+// This file asks a peer whether it has made the same writes as the member. It runs in background goroutines,
+// as part of a verification. See "Reading a write back" in docs/design/majority.md.
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/majority/claim"
+)
+
+// errBehind means that a member has applied everything that is committed, and still lacks a revision.
+var errBehind = errors.New("the member lacks a committed revision")
+
+// askAboutWrites returns peer's vote on claims of the kinds Put and Deletion.
+func (v *verification) askAboutWrites(ctx context.Context, peer *cluster.Member) vote {
+	theirs, err := v.readWrites(ctx, peer)
+	isBehind := errors.Is(err, errBehind)
+	if err != nil && !isBehind {
+		return voteForError(ctx, err)
+	}
+
+	// The member answers last. It has thus made these writes in the history that the peer has answered
+	// from, and no restore can explain a peer that is behind.
+	ours, err := v.readWrites(ctx, v.member)
+	if err != nil || slices.ContainsFunc(ours, func(e effect) bool { return !e.isChange }) {
+		return voteFailed
+	}
+	if !isBehind && slices.Equal(ours, theirs) {
+		return voteConfirms
+	}
+
+	// A count doesn't say which key differs, and neither does a missing revision. The monitor takes over then.
+	dispute := Dispute{IsAboutChanges: true}
+	for i, c := range v.claims {
+		if !isBehind && c.Kind == claim.Put && ours[i] != theirs[i] {
+			dispute.Keys, dispute.Revision = [][]byte{c.Key}, c.Revision
+			break
+		}
+	}
+	v.sawMismatch.Store(true)
+	v.watcher.cfg.OnDispute(dispute)
+	return voteDiffers
+}
+
+// An effect is what one member stores where a claim says that a write was made.
+type effect struct {
+	// isChange reports whether the member has made such a change at the claim's revision.
+	isChange bool
+	// record is set for a Put. numBefore and numAfter count the keys in the range of a Deletion.
+	record              claim.Content
+	numBefore, numAfter int64
+}
+
+// readWrites returns the effect of each claim on m.
+func (v *verification) readWrites(ctx context.Context, m *cluster.Member) ([]effect, error) {
+	pages, err := v.readInBatches(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+
+	effects := make([]effect, len(v.claims))
+	for i, c := range v.claims {
+		if c.Kind == claim.Deletion {
+			effects[i], err = v.readDeletion(ctx, m, c)
+		} else {
+			effects[i], err = v.readPut(ctx, m, c, pages[i])
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return effects, nil
+}
+
+// readPut reads from m only if page is nil.
+func (v *verification) readPut(
+	ctx context.Context, m *cluster.Member, c claim.Claim, page *pb.RangeResponse,
+) (effect, error) {
+	if page == nil {
+		resp := v.read(ctx, m, c)
+		if resp.Err != nil {
+			return effect{}, resp.Err
+		}
+		page = resp.Body
+	}
+	return effect{isChange: c.IsPutIn(page), record: claim.ContentOf(false, page.GetKvs()...)}, nil
+}
+
+// readDeletion only counts keys. Reading the deleted records, which can be old, could crash a voter that
+// cannot be spared.
+func (v *verification) readDeletion(ctx context.Context, m *cluster.Member, c claim.Claim) (effect, error) {
+	var counts [2]int64
+	for i, revision := range [...]int64{c.Revision - 1, c.Revision} {
+		keys := compare.Range{Key: c.Key, End: c.End, Revision: revision}
+		resp := send(ctx, v, m, []compare.Range{keys}, func() cluster.Response[*pb.RangeResponse] {
+			return m.CountKeys(ctx, keys.Key, keys.End, keys.Revision)
+		})
+		if resp.Err != nil {
+			return effect{}, resp.Err
+		}
+		counts[i] = resp.Body.GetCount()
+	}
+	return effect{isChange: counts[0] > counts[1], numBefore: counts[0], numAfter: counts[1]}, nil
+}
+
+// awaitCommitted waits until m has applied the writes that are being read back. It returns errBehind if m
+// then lacks one of the ranges' revisions. A peer that has skipped a write would otherwise just seem to lag.
+func awaitCommitted(ctx context.Context, m *cluster.Member, ranges []compare.Range) error {
+	resp := m.LinearizableRevision(ctx)
+	isAhead := func(r compare.Range) bool { return r.Revision > resp.Body.GetHeader().GetRevision() }
+	if resp.Err == nil && slices.ContainsFunc(ranges, isAhead) {
+		return errBehind
+	}
+	return resp.Err
+}
+
+// endReadBack draws the consequences of a job that has read writes back. It began at startedAt.
+func (w *Watcher) endReadBack(j *job, startedAt time.Time) {
+	v, now := j.watchState.byID[j.member.ID], time.Now()
+	switch isAnswered := j.reason == noReason || j.sawMismatch.Load(); {
+	case now.Sub(startedAt) >= maxReadBackTime, !isAnswered && v.isDenied.Load():
+		v.readBackBypass.open(startedAt, now)
+	case isAnswered:
+		v.readBackBypass.close(now)
+	}
+
+	// Like a difference between the watches, this withholds the member's other responses too.
+	if j.isDisputedSoFar.Load() {
+		w.update(func(*watchState) {
+			for _, peer := range j.dissenters {
+				w.comparator.dispute(j.member.ID, peer, now)
+			}
+		})
+	}
+}

@@ -1,0 +1,228 @@
+package majority
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/etcd-parallax/parallax/shadow/simtest"
+)
+
+// stopWatches stores the old keys, and leaves the Watcher without any watch.
+func (f *fixture) stopWatches() {
+	f.refusesWatches.Store(true)
+	f.storeOldKeys()
+	require.Empty(f.t, f.positions())
+}
+
+func putKey(key string) exchange {
+	return exchange{putMethod, &pb.PutRequest{Key: []byte(key), Value: []byte("new")}, new(pb.PutResponse)}
+}
+
+func deleteKeys(key, end string) exchange {
+	req := &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}
+	return exchange{pb.KV_DeleteRange_FullMethodName, req, new(pb.DeleteRangeResponse)}
+}
+
+// txnIfAbsent returns a transaction that runs success if the key does not exist, and otherwise failure.
+func txnIfAbsent(key string, success, failure []*pb.RequestOp) exchange {
+	isAbsent := &pb.Compare{Key: []byte(key), Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{}}
+	req := &pb.TxnRequest{Compare: []*pb.Compare{isAbsent}, Success: success, Failure: failure}
+	return exchange{txnMethod, req, new(pb.TxnResponse)}
+}
+
+// timeExchange is like wantExchange, and returns how long the gate has held the response.
+func (f *fixture) timeExchange(e exchange, want string) time.Duration {
+	f.t.Helper()
+	f.invoke(f.m1, e)
+	startedAt := time.Now()
+	require.Equal(f.t, want, f.relay(e), "%v", e.req)
+	return time.Since(startedAt)
+}
+
+func TestReadBack_ProtectsWritesWithoutWatches(t *testing.T) {
+	var manyPuts []*pb.RequestOp
+	for i := range 100 {
+		manyPuts = append(manyPuts, putOp(fmt.Sprint("many", i)))
+	}
+	for _, isOneDown := range []bool{false, true} {
+		simulate(t, func(f *fixture) {
+			f.stopWatches()
+			if isOneDown {
+				f.m3.Kill()
+				time.Sleep(settleTime)
+			}
+			f.m2.CrashOnRead([]byte("k1"), []byte("k5")) // neither a deleted record nor the other branch is read
+
+			put, before := f.invoke(f.m1, putKey("a")), f.numReads.Load()
+			time.Sleep(tickInterval) // a peer that has yet to apply the write is asked again
+			require.Equal(f.t, protected, f.relay(put))
+			assert.EqualValues(f.t, 2, f.numReads.Load()-before)
+
+			for _, e := range []exchange{
+				deleteKeys("k5", "k8"),
+				txnIfAbsent("a", []*pb.RequestOp{putOp("k1")}, []*pb.RequestOp{deleteOp("a"), putOp("b")}),
+				txnIfAbsent("a", manyPuts, nil),
+			} {
+				assert.Less(f.t, f.timeExchange(e, protected), readBackDelay)
+			}
+			assert.True(f.t, f.m2.IsRunning())
+			assert.Zero(f.t, f.Status().UnprotectedWriteAt)
+			f.wantDisputes(0)
+		})
+	}
+}
+
+func TestReadBack_IsNotNeededWhileWatchesKeepUp(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.setPeerLatency(100 * time.Millisecond)
+		f.wantReads(putKey("a"), 0)
+	})
+}
+
+func TestReadBack_ConfirmsWriteThatWatchesReportLate(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.delaysEvents.Store(true)
+		took := f.timeExchange(putKey("a"), protected)
+		assert.GreaterOrEqual(f.t, took, readBackDelay)
+		assert.Less(f.t, took, 2*readBackDelay)
+	})
+}
+
+func TestReadBack_WithholdsWritesOfDivergentMember(t *testing.T) {
+	for name, tt := range map[string]struct {
+		fault string
+		write exchange
+	}{
+		"another value":         {wrongWrite, putKey("a")},
+		"put after a skip":      {skippedWrite, putKey("a")},
+		"deletion after a skip": {skippedWrite, deleteKeys("k5", "k8")},
+		"ahead":                 {"an entry applied twice", putKey("a")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(f *fixture) {
+				f.stopWatches()
+				f.inject(tt.fault, f.m1)
+				if tt.fault == skippedWrite {
+					f.invoke(f.m2, putKey("k"))
+				}
+				f.wantExchange(tt.write, withheld)
+				assert.Positive(f.t, f.numDisputes.Load())
+
+				f.reconnect()
+				f.wantExchange(get("k1"), withheld)
+
+				// One of the healthy members asks m1 first.
+				for _, m := range []*simtest.Member{f.m2, f.m3} {
+					time.Sleep(disputeTime)
+					f.reconnect()
+					for range 2 {
+						assert.Equal(f.t, protected, f.relay(f.invoke(m, putKey("b"))), m.Name)
+					}
+				}
+			})
+		})
+	}
+}
+
+// m1 deletes a key that its peers have already deleted, so their range is just as empty.
+func TestReadBack_NeedsSameDeletionOnPeer(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		key := f.damage("a key added", f.m1)
+		deletion := f.invoke(f.m1, deleteKeys(key, ""))
+		f.invoke(f.m2, putKey("a")) // the peers reach the revision too
+		assert.Equal(f.t, withheld, f.relay(deletion))
+	})
+}
+
+// After a restore, the members agree on a history that lacks the write.
+func TestReadBack_ConfirmsNothingThatMemberHasNotWritten(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		header := f.invoke(f.m1, putKey("a")).resp.(*pb.PutResponse).Header
+		for _, e := range []exchange{
+			{putMethod, putKey("k1").req, &pb.PutResponse{Header: header}},
+			{pb.KV_DeleteRange_FullMethodName, deleteKeys("k3", "").req, &pb.DeleteRangeResponse{Header: header, Deleted: 1}},
+		} {
+			assert.NotContains(f.t, []string{protected, withheld}, f.relay(e))
+		}
+
+		header.Revision += 10
+		assert.Equal(f.t, unprotected, f.relay(exchange{putMethod, putKey("a").req, &pb.PutResponse{Header: header}}))
+		f.wantDisputes(0)
+	})
+}
+
+func TestReadBack_WaitsForLaggingPeer(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.m3.Kill()
+		f.m2.SetReplicationLag(700 * time.Millisecond)
+		for range 3 {
+			f.wantExchange(putKey("a"), protected)
+		}
+		f.wantDisputes(0)
+	})
+}
+
+func TestReadBack_SilenceCostsOneWait(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.m3.Kill()
+		f.m2.SetReplicationLag(2 * time.Second)
+		f.wantExchange(putKey("a"), expired)
+		for range 100 {
+			time.Sleep(300 * time.Millisecond)
+			require.Zero(f.t, f.timeExchange(putKey("a"), unprotected))
+		}
+
+		f.m2.SetReplicationLag(0)
+		for range 10 {
+			time.Sleep(300 * time.Millisecond)
+			f.relay(f.invoke(f.m1, putKey("a")))
+		}
+		f.wantExchange(putKey("a"), protected)
+	})
+}
+
+func TestReadBack_AsksRarelyWhileDenied(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		for _, m := range f.etcd.Members() {
+			m.ForbidReads([]byte("a"))
+		}
+		f.storeOldKeys()
+		before := f.numReads.Load()
+		for range 100 {
+			f.relay(f.invoke(f.m1, putKey("a")))
+		}
+		assert.Less(f.t, f.numReads.Load()-before, int64(10))
+	})
+}
+
+func TestReadBack_ConfirmsOnlyWrites(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		before := f.Status()
+		write, list := f.invoke(f.m1, putKey("a")), f.invoke(f.m1, listOldKeys())
+		failed := f.invoke(f.m1, txnIfAbsent("a", []*pb.RequestOp{putOp("a")}, nil))
+		f.outcomeOf(func() {
+			f.show(write)
+			f.show(list)
+			f.show(failed)
+		})
+
+		after := f.Status()
+		assert.Equal(f.t, before.Protected+1, after.Protected)
+		assert.Equal(f.t, before.Unprotected+2, after.Unprotected)
+		assert.Zero(f.t, after.UnprotectedWriteAt, "a transaction that changes nothing can lose no write")
+
+		startedAt := time.Now()
+		f.wantExchange(putKey("b"), protected)
+		assert.NotEmpty(f.t, f.UnverifiedSince(f.m1.ID, startedAt), "a watch may have missed other writes")
+	})
+}
