@@ -226,3 +226,27 @@ func TestReadBack_ConfirmsOnlyWrites(t *testing.T) {
 		assert.NotEmpty(f.t, f.UnverifiedSince(f.m1.ID, startedAt), "a watch may have missed other writes")
 	})
 }
+
+func TestReadBack_ProtectsEveryWriteWhileWatchesArePaused(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.delaysEvents.Store(true)
+		var numPaused, numSlow int
+		const numWrites = 1000
+		for range numWrites {
+			time.Sleep(200 * time.Millisecond)
+			if f.timeExchange(putKey("a"), protected) >= readBackDelay {
+				numSlow++
+			}
+			if len(f.Status().PausedWatchIDs) > 1 {
+				numPaused++
+			}
+		}
+		assert.Greater(f.t, numPaused, numWrites*8/10)
+		assert.Less(f.t, numSlow, numWrites/10)
+
+		f.delaysEvents.Store(false)
+		time.Sleep(2 * time.Minute)
+		assert.Empty(f.t, f.Status().PausedWatchIDs)
+		f.wantReads(putKey("a"), 0)
+	})
+}
