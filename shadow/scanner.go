@@ -23,10 +23,18 @@ func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 			OnPage: func(page compare.Result, requestedAt time.Time) {
 				d.incident.RecordResult(page, requestedAt)
 				d.onVerified(page, requestedAt)
+				if d.majority != nil {
+					d.majority.RememberPage(page, requestedAt)
+				}
 				if page.Verdict == divergence.Divergent {
 					d.numComparedKeys.Add(int64(page.NumKeys()))
 				}
 			},
+		},
+		OnPass: func(startedAt time.Time, isComplete bool) {
+			if d.majority != nil {
+				d.majority.EndScan(startedAt, isComplete)
+			}
 		},
 		Incident:   d.incident,
 		BlockedBy:  d.blockingAlarm,

@@ -1,0 +1,126 @@
+package majority
+
+// This file keeps the checksums up to date with what a majority agrees on.
+
+import (
+	"slices"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
+	"github.com/etcd-parallax/parallax/shadow/feed"
+	"github.com/etcd-parallax/parallax/shadow/majority/checksum"
+	"github.com/etcd-parallax/parallax/shadow/majority/claim"
+)
+
+func sumOf(kv *mvccpb.KeyValue) checksum.Sum {
+	return checksum.Of(kv.GetKey(), kv.GetModRevision(), claim.RecordDigest(kv, false))
+}
+
+func sumOfCompared(kv *divergence.KV) checksum.Sum {
+	return sumOf(&mvccpb.KeyValue{
+		Key: kv.Key, Value: kv.Value, Lease: kv.Lease,
+		CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version,
+	})
+}
+
+// completesMajority reports whether the change that the member's watch has just delivered is now known from
+// a majority, and was not before. w.mu must be held.
+func (w *Watcher) completesMajority(s *watchState, member quorum.MemberID) bool {
+	return s.hasVote(member) && s.countVotes(w.comparator.sharersOfLast(member)) == quorum.MajoritySize(len(s.voters))
+}
+
+func (t tally) countVotes(ids []quorum.MemberID) (n int) {
+	for _, id := range ids {
+		if t.hasVote(id) {
+			n++
+		}
+	}
+	return n
+}
+
+// followedBy returns a, extended by the next revision on which a majority has agreed. It starts over after a
+// gap.
+func (a agreement) followedBy(revision int64) agreement {
+	if revision != a.reached+1 {
+		a.after = revision - 1
+	}
+	return agreement{a.after, revision}
+}
+
+// rememberChange records a change that a majority has made.
+func (w *Watcher) rememberChange(change feed.Change) {
+	for _, event := range change {
+		if event.GetType() == mvccpb.PUT {
+			w.checksums.Put(sumOf(event.GetKv()))
+		} else {
+			w.checksums.Delete(event.GetKv().GetKey(), change.Revision())
+		}
+	}
+}
+
+// RememberPage records the records of a page of the scan on which a majority agrees.
+func (w *Watcher) RememberPage(page compare.Result, requestedAt time.Time) {
+	returnedBy := map[checksum.Sum][]quorum.MemberID{}
+	for _, resp := range compare.SuccessfulResponses(page.Responses) {
+		for i := range resp.KVs {
+			sum := sumOfCompared(&resp.KVs[i])
+			returnedBy[sum] = append(returnedBy[sum], resp.MemberID)
+		}
+	}
+
+	s := w.latest.Load()
+	records := make(map[checksum.Sum]checksum.Agreement, len(returnedBy))
+	for sum, ids := range returnedBy {
+		switch {
+		case page.KeysOnly || !quorum.IsMajority(s.countVotes(ids), len(s.voters)):
+			records[sum] = checksum.Minority
+		case s.isUnanimous(ids):
+			records[sum] = checksum.Unanimous
+		default:
+			records[sum] = checksum.Majority
+		}
+	}
+	w.checksums.AddPage(checksum.Page{RequestedAt: requestedAt, Revision: page.Range.Revision, Records: records})
+}
+
+func (t tally) isUnanimous(ids []quorum.MemberID) bool {
+	return !slices.ContainsFunc(t.voters, func(id quorum.MemberID) bool { return !slices.Contains(ids, id) })
+}
+
+// EndScan is called after the last page of a scan. See [checksum.Table.EndScan].
+func (w *Watcher) EndScan(startedAt time.Time, isComplete bool) {
+	w.checksums.EndScan(startedAt, isComplete)
+}
+
+// ClearChecksums drops all checksums, because the cluster has another history now.
+func (w *Watcher) ClearChecksums() {
+	w.checksums.Clear(time.Now())
+	w.update(func(next *watchState) { next.remembered = agreement{} })
+}
+
+// A Coverage says whether every key has a checksum.
+type Coverage int
+
+const (
+	// AllKeys means that a scan has seen every key, and the watches every change since.
+	AllKeys Coverage = iota
+	// AwaitsScan means that no scan has finished, or that the watches may have missed changes since.
+	AwaitsScan
+	// TooManyKeys means that there are more keys than [checksum.MaxKeys].
+	TooManyKeys
+)
+
+// coverage returns the current Coverage. isWatched says whether a majority's watches are running.
+func (w *Watcher) coverage(s *watchState, isWatched bool) Coverage {
+	switch scannedAt := w.checksums.ScannedAt(); {
+	case w.checksums.IsFull():
+		return TooManyKeys
+	case scannedAt == 0 || !isWatched || s.remembered.after > scannedAt:
+		return AwaitsScan
+	}
+	return AllKeys
+}
