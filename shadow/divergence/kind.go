@@ -57,11 +57,19 @@ const (
 // describe a difference in the current contents of one key.
 func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k == ChangedKey }
 
-// Judge returns a copy of f with Divergent set according to [Attribute]. It also fills in Kind and
+// Judge returns a copy of f with Divergent set according to [Attribute] and f.Remembered. It also fills in Kind and
 // WriteRevision, unless the comparison has already set them. voterIDs must list all voters, including
 // voters that did not respond.
 func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 	f.Divergent = Attribute(f, voterIDs)
+	if len(f.Remembered) > 0 {
+		isRemembered := func(id quorum.MemberID) bool { return slices.Contains(f.Remembered, id) }
+		f.IsMajorityCopy = slices.ContainsFunc(f.Divergent, isRemembered)
+		if f.Divergent = slices.DeleteFunc(f.Members(), isRemembered); f.IsMajorityCopy {
+			f.Divergent = nil
+		}
+	}
+
 	switch {
 	case f.Rule == RuleIntegrity:
 		// Damage within a member's database is evident without a vote, even if all members have it.

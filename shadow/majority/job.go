@@ -48,13 +48,15 @@ func (j *job) isDone() bool {
 type question struct {
 	member quorum.MemberID
 	claimID
+	isSuspect      bool
 	kind           claim.Kind
 	revision       int64
 	requestEndHash uint64
 }
 
 func (j *job) questionOf(c claim.Claim) question {
-	return question{j.member.ID, idOf(c), c.Kind, c.Revision, maphash.Bytes(digestSeed, c.RequestEnd)}
+	isSuspect := j.lane == suspectRecords
+	return question{j.member.ID, idOf(c), isSuspect, c.Kind, c.Revision, maphash.Bytes(digestSeed, c.RequestEnd)}
 }
 
 // runningJobs finds the job that is verifying a claim. A thousand watchers of one key get the same prev_kv
@@ -121,14 +123,14 @@ func (w *Watcher) runJob(j *job) {
 	startedAt := time.Now()
 	w.cfg.Guard.RunWithRecover(func() { j.reason = j.run(ctx) })
 
-	if j.lane.readsBack() {
+	switch {
+	case j.lane.readsBack():
 		w.endReadBack(j, startedAt)
-		return
-	}
-
-	// A difference takes extra reads to settle, which is no sign of overload. If that time counted,
-	// finding damage would switch verification off just before the client retries.
-	if !j.sawMismatch.Load() {
+	case j.lane == suspectRecords:
+		w.endSuspectJob(j)
+	case !j.sawMismatch.Load():
+		// A difference takes extra reads to settle, which is no sign of overload. If that time counted,
+		// finding damage would switch verification off just before the client retries.
 		j.duration = time.Since(startedAt)
 		w.overload[j.lane].observe(time.Now(), j.duration)
 	}

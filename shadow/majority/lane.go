@@ -12,7 +12,8 @@ type lane int
 const (
 	smallRecords lane = iota
 	largeRecords
-	// These lanes read writes back. They never count as overloaded.
+	// The remaining lanes need no spare voter, and never count as overloaded.
+	suspectRecords
 	smallWrites
 	largeWrites
 	numLanes
@@ -23,7 +24,9 @@ const maxSmallBytes = 32 << 10
 
 // maxReadsInFlight limits the concurrent reads of each lane on one member. Small writes get far more,
 // or peers that are 70 ms away would limit all clients together to about 100 writes a second.
-var maxReadsInFlight = [numLanes]int{smallRecords: 8, largeRecords: 8, smallWrites: 128, largeWrites: 8}
+var maxReadsInFlight = [numLanes]int{
+	smallRecords: 8, largeRecords: 8, suspectRecords: 8, smallWrites: 128, largeWrites: 8,
+}
 
 func (l lane) readsBack() bool { return l == smallWrites || l == largeWrites }
 

@@ -17,6 +17,18 @@ func (a advisor) incidentSteps() []report.Step {
 			[]report.Step{a.closingIncidentStep()})
 	}
 
+	// A check has no checksums. It would follow the majority, and advise replacing the only right member.
+	if right := a.members(a.isOutvotedByCopy); len(right) > 0 {
+		return []report.Step{{
+			Text: fmt.Sprintf(`%sDo not repair or remove %s, even if "parallax check" advises it. Save every `+
+				"member's data.", leaveAlone, right),
+			Command: runbook("evidence"),
+		}, {
+			Text:    fmt.Sprintf("Decide whether to restore the cluster from the data of %s.", right),
+			Command: runbook("sides"),
+		}}
+	}
+
 	steps := []report.Step{{
 		Action:  report.ActionCheck,
 		Text:    leaveAlone + "Find the cause and the repair command.",
@@ -70,6 +82,10 @@ func (a advisor) cacheSteps() []report.Step {
 		Text: "Restart the clients that cache data, because they may still have wrong data. Parallax cannot see " +
 			"a client restart, so this step stays until the incident closes.",
 	}}
+}
+
+func (a advisor) isOutvotedByCopy(m report.Member) bool {
+	return a.isNamedBy(m, report.CodeMajorityIsCopy)
 }
 
 // isDrained reports whether the proxy has moved its own clients off m.

@@ -57,8 +57,19 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	}
 
 	r.Summary = names.summarize(s, &findings)
+	warnOfCopiedMajority(r, s, names)
 	if s.HasLostMajority {
 		markAllConflicting(r)
+	}
+}
+
+// warnOfCopiedMajority names the members that a majority outvotes, although only they pass a checksum.
+func warnOfCopiedMajority(r *report.Report, s incident.Snapshot, names Namer) {
+	if i := slices.IndexFunc(s.Findings, func(f *divergence.Finding) bool { return f.IsMajorityCopy }); i >= 0 {
+		ids := s.Findings[i].Remembered
+		r.Warn(report.Noticef(report.CodeMajorityIsCopy, "The record on which the members agreed earlier is now only on "+
+			"%s. The majority has probably copied the damage from one of its members in a raft snapshot.",
+			report.JoinWords(names.Members(ids))).WithMembers(formatIDs(ids)...))
 	}
 }
 

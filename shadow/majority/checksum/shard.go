@@ -3,7 +3,7 @@ package checksum
 // This file stores the entries. They are in sorted slices, because a map would take up to twice the memory.
 
 import (
-	"cmp"
+	"math/bits"
 	"slices"
 	"sync"
 )
@@ -46,8 +46,18 @@ func (t *Table) lockShard(keyHash uint64) *shard {
 	return sh
 }
 
+// search returns the index at which the entry of a key is, or belongs. The hashes are evenly spread, so a
+// key's hash says roughly where to look. A binary search would miss the CPU's cache at every step.
 func (sh *shard) search(keyHash uint64) (i int, isFound bool) {
-	return slices.BinarySearchFunc(sh.entries, keyHash, func(e entry, h uint64) int { return cmp.Compare(e.keyHash, h) })
+	estimate, _ := bits.Mul64(keyHash, uint64(len(sh.entries)))
+	i = int(estimate)
+	for i > 0 && sh.entries[i-1].keyHash >= keyHash {
+		i--
+	}
+	for i < len(sh.entries) && sh.entries[i].keyHash < keyHash {
+		i++
+	}
+	return i, i < len(sh.entries) && sh.entries[i].keyHash == keyHash
 }
 
 // find returns the entry of a key, or nil. The pointer is valid until the shard is changed.

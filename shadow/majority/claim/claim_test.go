@@ -53,8 +53,11 @@ func (*collector) WantsRecords(int) bool { return true }
 func (c *collector) OnRequest(request decode.Request) {
 	const minRevision = 5
 	c.request = request
-	c.extractor = NewExtractor(request.Message, minRevision, func(claim Claim) { c.claims = append(c.claims, claim) })
+	c.extractor = NewExtractor(request.Message, minRevision, c)
 }
+
+func (c *collector) OnClaim(claim Claim) { c.claims = append(c.claims, claim) }
+func (*collector) OnRecord(Record)       {}
 
 func (c *collector) OnPart(part proto.Message) {
 	c.decodedBytes += proto.Size(part)

@@ -9,11 +9,18 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
+// A Receiver gets what an [Extractor] finds in the responses.
+type Receiver interface {
+	OnClaim(Claim)
+	// OnRecord is called for every record, whatever becomes of its claim, unless the request asks only for keys.
+	OnRecord(Record)
+}
+
 // An Extractor derives the claims of one call from its responses, as their parts arrive. It is not safe
 // for concurrent use.
 type Extractor struct {
 	request proto.Message
-	emit    func(Claim)
+	out     Receiver
 	// list is nil unless the request is a RangeRequest.
 	list *listSplitter
 	// watchRevision is the revision in the latest header of a watch, which precedes the events.
@@ -23,13 +30,13 @@ type Extractor struct {
 	changedNothing bool
 }
 
-// NewExtractor returns an Extractor that passes to emit the claims of the responses to request, which is
+// NewExtractor returns an Extractor that passes to out the claims of the responses to request, which is
 // nil for a watch. minRevision is a lower bound on the member's revision at the start of the call, and may
 // be zero.
-func NewExtractor(request proto.Message, minRevision int64, emit func(Claim)) *Extractor {
-	x := &Extractor{request: request, emit: emit}
+func NewExtractor(request proto.Message, minRevision int64, out Receiver) *Extractor {
+	x := &Extractor{request: request, out: out}
 	if request, ok := request.(*pb.RangeRequest); ok {
-		x.list = newListSplitter(request, minRevision, emit)
+		x.list = newListSplitter(request, minRevision, out)
 	}
 	return x
 }
@@ -84,7 +91,11 @@ func (x *Extractor) addEvents(events []*mvccpb.Event) {
 			revision = min(revision, x.watchRevision)
 		}
 
-		x.emit(OfEvent(event, revision))
+		if event.GetType() == mvccpb.PUT {
+			x.addRecord(kv.GetKey(), revision, kv)
+		} else {
+			x.out.OnClaim(OfEvent(event, revision))
+		}
 		x.addPrevious(kv.GetKey(), revision, event.GetPrevKv())
 	}
 }
@@ -107,8 +118,15 @@ func (x *Extractor) addPut(req *pb.PutRequest, resp *pb.PutResponse, revision in
 // addPrevious emits a claim for the prev_kv, if any, of a change made at the given revision.
 func (x *Extractor) addPrevious(key []byte, revision int64, previous *mvccpb.KeyValue) {
 	if previous != nil {
-		x.emit(Claim{Key: key, Revision: revision - 1, Content: ContentOf(false, previous)})
+		x.addRecord(key, revision-1, previous)
 	}
+}
+
+// addRecord claims that key has the record kv at the given revision.
+func (x *Extractor) addRecord(key []byte, revision int64, kv *mvccpb.KeyValue) {
+	content := contentOfRecord(kv, false)
+	x.out.OnRecord(Record{key, kv.GetModRevision(), revision, content})
+	x.out.OnClaim(Claim{Key: key, Revision: revision, Content: content})
 }
 
 // addDeletion claims that the range held exactly the returned prev_kvs, or that it was empty if
@@ -124,7 +142,7 @@ func (x *Extractor) addDeletion(req *pb.DeleteRangeRequest, resp *pb.DeleteRange
 }
 
 func (x *Extractor) addRange(req *pb.RangeRequest, resp *pb.RangeResponse, revision int64) {
-	l := newListSplitter(req, revision, x.emit)
+	l := newListSplitter(req, revision, x.out)
 	l.add(resp)
 	l.finish()
 }
@@ -192,10 +210,10 @@ func (x *Extractor) addTxn(req *pb.TxnRequest, resp *pb.TxnResponse, progress *t
 		// member may never have read this range. If it holds a corrupt record, our read could crash
 		// the member.
 		if i > 0 && !resp.GetSucceeded() {
-			x.emit(Claim{Kind: Unverifiable})
+			x.out.OnClaim(Claim{Kind: Unverifiable})
 			continue
 		}
-		x.emit(Claim{
+		x.out.OnClaim(Claim{
 			Kind: Equality, Key: compared.GetKey(), End: compared.GetRangeEnd(), Revision: progress.before,
 		})
 	}
