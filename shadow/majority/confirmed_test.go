@@ -151,6 +151,7 @@ func TestGate_ReusesOnlySameClaim(t *testing.T) {
 		"keys only": func(f *fixture) {
 			keys := read(&pb.RangeRequest{Key: []byte("k1"), KeysOnly: true})
 			f.wantExchange(keys, protected)
+			f.ClearChecksums()
 			withoutValue := exchange{rangeMethod, get("k1").req, keys.resp}
 			if got := f.relay(withoutValue); got != unprotected { // m1 stores the value, so nobody disputes
 				f.t.Errorf("got %s, want unprotected", got)

@@ -113,9 +113,6 @@ func TestReadBack_WithholdsWritesOfDivergentMember(t *testing.T) {
 				f.wantExchange(tt.write, withheld)
 				assert.Positive(f.t, f.numDisputes.Load())
 
-				f.reconnect()
-				f.wantExchange(get("k1"), withheld)
-
 				// One of the healthy members asks m1 first.
 				for _, m := range []*simtest.Member{f.m2, f.m3} {
 					time.Sleep(disputeTime)
@@ -129,7 +126,19 @@ func TestReadBack_WithholdsWritesOfDivergentMember(t *testing.T) {
 	}
 }
 
-// m1 deletes a key that its peers have already deleted, so their range is just as empty.
+// The member's revisions can match again, and its old records are intact.
+func TestReadBack_KeepsWithholdingAfterDispute(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.inject(wrongWrite, f.m1)
+		f.wantExchange(putKey("a"), withheld)
+		f.reconnect()
+		f.wantExchange(get("k1"), withheld)
+		f.wantExchange(putKey("b"), withheld)
+	})
+}
+
+// m1 deletes a key that its peers have never had, so their range is just as empty.
 func TestReadBack_NeedsSameDeletionOnPeer(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		f.stopWatches()

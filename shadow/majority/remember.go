@@ -72,7 +72,12 @@ func (w *Watcher) RememberPage(page compare.Result, requestedAt time.Time) {
 		}
 	}
 
-	s := w.latest.Load()
+	// The first pages can arrive before the first tick has published the voters.
+	s := w.latest.Load().tally
+	if voters := w.cfg.Members.View().VoterIDs; len(voters) > 0 {
+		s.voters = voters
+	}
+
 	records := make(map[checksum.Sum]checksum.Agreement, len(returnedBy))
 	for sum, ids := range returnedBy {
 		switch {

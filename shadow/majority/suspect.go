@@ -125,7 +125,7 @@ func (w *Watcher) endSuspectJob(j *job) {
 		}
 	} else if j.reason == noReason && !j.sawMismatch.Load() {
 		// A majority has the records, so either the checksums are stale, or that majority is a copy. The
-		// remaining voters can tell which. One key is enough to show a copy, and the scan corrects the others.
+		// remaining voters can tell which. One key is enough, because a scan follows.
 		c := j.claims[0]
 		w.cfg.OnDispute(Dispute{Keys: [][]byte{c.Key}, Revision: c.Revision, FailsChecksum: true})
 	}

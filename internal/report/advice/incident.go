@@ -85,7 +85,9 @@ func (a advisor) cacheSteps() []report.Step {
 }
 
 func (a advisor) isOutvotedByCopy(m report.Member) bool {
-	return a.isNamedBy(m, report.CodeMajorityIsCopy)
+	return slices.ContainsFunc(a.report.Warnings, func(n report.Notice) bool {
+		return n.Code == report.CodeMajorityIsCopy && slices.Contains(n.MemberIDs, m.ID)
+	})
 }
 
 // isDrained reports whether the proxy has moved its own clients off m.

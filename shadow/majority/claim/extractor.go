@@ -141,8 +141,10 @@ func (x *Extractor) addDeletion(req *pb.DeleteRangeRequest, resp *pb.DeleteRange
 	}
 }
 
+// addRange adds a complete read at revision, which is zero between two writes of a transaction.
 func (x *Extractor) addRange(req *pb.RangeRequest, resp *pb.RangeResponse, revision int64) {
 	l := newListSplitter(req, revision, x.out)
+	l.isBetweenWrites = revision == 0
 	l.add(resp)
 	l.finish()
 }
