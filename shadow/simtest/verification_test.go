@@ -52,13 +52,13 @@ func beforeWatches(req *pb.RangeRequest) *pb.RangeRequest {
 	return &pb.RangeRequest{Key: req.Key, RangeEnd: req.RangeEnd, Revision: 5}
 }
 
-func (h *harness) damageTargetKey(m *Member) {
+func (h *harness) damageTargetKey(members ...*Member) {
 	fault := Fault{corruptNow: func(s *store, _ *rand.Rand) bool {
 		s.keysByName[targetKey].modifyLatest(func(kv *mvccpb.KeyValue) { kv.Value = corruptedValue(kv.Value) })
 		return true
 	}}
-	if !h.cluster.InjectFault(fault, m) {
-		panic("failed to damage " + m.Name)
+	if !h.cluster.InjectFault(fault, members...) {
+		panic("failed to damage " + targetKey)
 	}
 }
 
