@@ -2,10 +2,10 @@
 //
 // Each client connection is paired with one connection to an etcd member, and bytes are relayed in
 // both directions unmodified. The proxy may terminate TLS but does not terminate HTTP/2, so header
-// compression, flow control, keepalives and size limits remain end to end. This also uses about a
-// fifth of the CPU of a gRPC server in front of a gRPC client. Requests are never retried: if a
-// member fails, the close or reset is passed on to the client, which reconnects and is routed to
-// the next reachable endpoint. See docs/design/guarantees.md for the invariants.
+// compression, flow control, keepalives and size limits remain end to end. This also takes less CPU
+// time than a gRPC server in front of a gRPC client. Requests are never retried: if a member fails,
+// the close or reset is passed on to the client, which reconnects and is routed to the next
+// reachable endpoint. See docs/design/guarantees.md for the invariants.
 //
 // # Vocabulary
 //
@@ -17,8 +17,9 @@
 //     preferred member, Redirect moves them off a stalled member, CloseWhenIdle drains the
 //     connections, and Close fences them.
 //   - A fenced connection relays nothing more, and waits for its turn to be closed (fence.go).
-//   - A tap ([tap.Tap]) passively finds the gRPC and JSON gateway calls in the relayed bytes. It
-//     never blocks and uses bounded memory. If it fails or panics, the connection continues without it.
+//   - A tap ([tap.Tap]) finds the gRPC and JSON gateway calls in the relayed bytes, so that they can
+//     be observed, held or ended. It never blocks and uses bounded memory. If it fails or panics, the
+//     connection continues without it.
 //   - A restart check is the caller's test that a member, which may just have restarted, has the same
 //     revision and key count as a majority. The result arrives with the routes.
 //   - A [Gate] can delay or withhold responses, as --wait-for-majority requires.

@@ -14,8 +14,7 @@ import (
 //
 // syscall.Read and syscall.Write prepare the scheduler for a call that blocks.
 // That wakes the runtime's monitor thread (sysmon), which then polls every 20
-// µs. ARCHITECTURE.md gives the CPU time that this package saves. See
-// schedulerReadInterval for the case in which sysmon is needed.
+// µs. See schedulerReadInterval for the case in which sysmon is needed.
 func rawRead(fd uintptr, b []byte) (int, syscall.Errno) {
 	n, _, errno := syscall.RawSyscall(syscall.SYS_READ, fd,
 		uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
