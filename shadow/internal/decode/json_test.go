@@ -102,6 +102,11 @@ func TestJSONCall_ReadsLineBreaksInEveryFieldOfTransaction(t *testing.T) {
 	requireEqualMessages(t, requests[0], requests[1])
 }
 
+func TestWithPlainBase64_GivesUpOnEndlessTokens(t *testing.T) {
+	text := []byte(`{"key":1,"a":[` + strings.Repeat("1,", 1<<20) + `1]}`)
+	assert.Less(t, testing.AllocsPerRun(1, func() { withPlainBase64(text) }), float64(1<<20))
+}
+
 func txnWithObjects(n int) string { return `{"compare":[{}` + strings.Repeat(`,{}`, n-2) + `]}` }
 
 func TestJSONCall_RequestIsUnreadable(t *testing.T) {

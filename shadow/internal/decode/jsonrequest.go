@@ -12,6 +12,10 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
+// maxJSONTokens leaves room for every field of the largest transaction. Each token is allocated, so megabytes of
+// brackets in an unknown field would take seconds, and far more memory than the budget allows.
+const maxJSONTokens = 32 * maxTxnParts
+
 // bytesFields lists the JSON names of all fields of type bytes in the requests that are decoded.
 var bytesFields = []json.Token{"key", "value", "range_end", "rangeEnd"}
 
@@ -25,10 +29,10 @@ func unmarshalJSONRequest(text []byte, request proto.Message) bool {
 func withPlainBase64(text []byte) (plain []byte) {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	numCopied := 0
-	for {
+	for range maxJSONTokens {
 		token, err := decoder.Token()
 		if err != nil {
-			return append(plain, text[numCopied:]...)
+			break
 		}
 
 		nameEnd := int(decoder.InputOffset())
@@ -40,4 +44,5 @@ func withPlainBase64(text []byte) (plain []byte) {
 			plain, numCopied = append(plain, encoded...), int(decoder.InputOffset())
 		}
 	}
+	return append(plain, text[numCopied:]...)
 }
