@@ -48,15 +48,14 @@ func (j *job) isDone() bool {
 type question struct {
 	member quorum.MemberID
 	claimID
-	isSuspect      bool
+	lane           lane
 	kind           claim.Kind
 	revision       int64
 	requestEndHash uint64
 }
 
 func (j *job) questionOf(c claim.Claim) question {
-	isSuspect := j.lane == suspectRecords
-	return question{j.member.ID, idOf(c), isSuspect, c.Kind, c.Revision, maphash.Bytes(digestSeed, c.RequestEnd)}
+	return question{j.member.ID, idOf(c), j.lane, c.Kind, c.Revision, maphash.Bytes(digestSeed, c.RequestEnd)}
 }
 
 // runningJobs finds the job that is verifying a claim. A thousand watchers of one key get the same prev_kv

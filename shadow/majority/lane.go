@@ -2,7 +2,11 @@ package majority
 
 // This file keeps one kind of load from starving the verification of another.
 
-import "github.com/etcd-parallax/parallax/shadow/majority/claim"
+import (
+	"slices"
+
+	"github.com/etcd-parallax/parallax/shadow/majority/claim"
+)
 
 // A lane is a class of verifications. Each lane has its own limit on concurrent reads, and its own
 // [overloadDetector]. A client that lists everything can thus take the protection only from other large
@@ -30,9 +34,10 @@ var maxReadsInFlight = [numLanes]int{
 
 func (l lane) readsBack() bool { return l == smallWrites || l == largeWrites }
 
-// laneOfWrites returns the lane in which writes are read back whose requests have this many bytes.
-func laneOfWrites(size int) lane {
-	if size > maxSmallBytes {
+// laneOfWrites returns the lane in which the claims of writes are read back. Their requests have size bytes.
+// The deletion of a range is large whatever its request, because counting takes time for each key.
+func laneOfWrites(claims []claim.Claim, size int) lane {
+	if size > maxSmallBytes || slices.ContainsFunc(claims, func(c claim.Claim) bool { return len(c.End) > 0 }) {
 		return largeWrites
 	}
 	return smallWrites
@@ -42,6 +47,9 @@ func laneOfWrites(size int) lane {
 func laneOfRecords(claims []claim.Claim) lane {
 	size := 0
 	for _, c := range claims {
+		if c.Kind == claim.Equality && len(c.End) > 0 && !c.KeysOnly {
+			return largeRecords // the response doesn't show how large the values in the range are
+		}
 		size += c.Size
 	}
 	if size > maxSmallBytes {

@@ -127,9 +127,9 @@ func (w *Watcher) endReadBack(j *job, startedAt time.Time) {
 	v, now := j.watchState.byID[j.member.ID], time.Now()
 	switch isAnswered := j.reason == noReason || j.sawMismatch.Load(); {
 	case now.Sub(startedAt) >= maxReadBackTime, !isAnswered && v.isDenied.Load():
-		v.readBackBypass.open(startedAt, now)
+		v.readBackBypass[j.lane].open(startedAt, now)
 	case isAnswered:
-		v.readBackBypass.close(now)
+		v.readBackBypass[j.lane].close(now)
 	}
 
 	// Like a difference between the watches, this withholds the member's other responses too.

@@ -259,3 +259,16 @@ func TestReadBack_ProtectsEveryWriteWhileWatchesArePaused(t *testing.T) {
 		f.wantReads(putKey("a"), 0)
 	})
 }
+
+func TestReadBack_SlowLargeWriteLeavesSmallWritesProtected(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.m2.SetBandwidth(200 << 10)
+		f.m3.SetBandwidth(200 << 10)
+		large := &pb.PutRequest{Key: []byte("large"), Value: make([]byte, 300<<10)}
+		f.wantExchange(exchange{putMethod, large, new(pb.PutResponse)}, expired)
+
+		f.inject(wrongWrite, f.m1)
+		f.wantExchange(putKey("a"), withheld)
+	})
+}

@@ -60,12 +60,12 @@ func (r *writeWait) start(w *Watcher, s *watchState, member *cluster.Member) {
 		return
 	}
 
-	j := w.newJob(s, member, laneOfWrites(r.requestBytes), r.claims)
+	j := w.newJob(s, member, laneOfWrites(r.claims, r.requestBytes), r.claims)
 	switch {
-	case !v.readBackBypass.isOpen(r.startedAt):
+	case !v.readBackBypass[j.lane].isOpen(r.startedAt):
 		r.job = j
 		w.startJob(j, func() {})
-	case v.readBackBypass.tryProbe(r.startedAt):
+	case v.readBackBypass[j.lane].tryProbe(r.startedAt):
 		w.startJob(j, func() {})
 	}
 }
@@ -83,11 +83,11 @@ func (r *writeWait) isDisputedSoFar() bool { return r.job != nil && r.job.isDisp
 // expire notes that the wait has ended. If no peer has answered, later writes need not wait for them.
 func (r *writeWait) expire() {
 	if r.isRunning() && !r.job.sawMismatch.Load() {
-		r.job.watchState.byID[r.job.member.ID].readBackBypass.open(r.startedAt, time.Now())
+		r.job.watchState.byID[r.job.member.ID].readBackBypass[r.job.lane].open(r.startedAt, time.Now())
 	}
 }
 
-// A readBackBypass lets one member's writes skip the wait for being read back, while the peers are silent or
+// A readBackBypass lets one lane of a member's writes skip the wait for being read back, while the peers are silent or
 // etcd denies the reads. Every write would otherwise stall for a second. Meanwhile, one write a second is
 // read back as a probe. The bypass closes at the first timely answer, or overloadCooldown after the last failure.
 //
@@ -98,7 +98,7 @@ type readBackBypass struct {
 }
 
 // open reports the failure of a job that began at startedAt. That means nothing if another job has had an
-// answer since, as when a full link has delayed only a large read.
+// answer since, as when a full link has delayed only one read.
 func (b *readBackBypass) open(startedAt, now time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
