@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/majority/claim"
 )
@@ -30,10 +31,14 @@ func (v *verification) askAboutWrites(ctx context.Context, peer *cluster.Member)
 	// The member answers last. It has thus made these writes in the history that the peer has answered
 	// from, and no restore can explain a peer that is behind.
 	ours, err := v.readWrites(ctx, v.member)
-	if err != nil || slices.ContainsFunc(ours, func(e effect) bool { return !e.isChange }) {
+	switch isMissing := func(e effect) bool { return !e.isChange }; {
+	case err != nil && (isBehind || slices.ContainsFunc(theirs, isMissing)):
+		// The member has acknowledged a write that the peer lacks, and can no longer explain it.
+		v.sawMismatch.Store(true)
+		return voteDiffers
+	case err != nil || slices.ContainsFunc(ours, isMissing):
 		return voteFailed
-	}
-	if !isBehind && slices.Equal(ours, theirs) {
+	case !isBehind && slices.Equal(ours, theirs):
 		return voteConfirms
 	}
 
@@ -132,12 +137,28 @@ func (w *Watcher) endReadBack(j *job, startedAt time.Time) {
 		v.readBackBypass[j.lane].close(now)
 	}
 
-	// Like a difference between the watches, this withholds the member's other responses too.
-	if j.isDisputedSoFar.Load() {
-		w.update(func(*watchState) {
-			for _, peer := range j.dissenters {
-				w.comparator.dispute(j.member.ID, peer, now)
-			}
-		})
+	// Like a difference between the watches, this applies to the member's other responses too.
+	if j.reason != noReason && len(j.dissenters) > 0 {
+		w.update(func(next *watchState) { w.disputeWrites(next, j.member.ID, j.dissenters, now) })
 	}
+}
+
+// disputeWrites records that the dissenters have not made a write of member. w.mu must be held.
+func (w *Watcher) disputeWrites(next *watchState, member quorum.MemberID, dissenters []quorum.MemberID, now time.Time) {
+	if !quorum.HasMajority(dissenters, next.voters) {
+		for _, peer := range dissenters {
+			w.comparator.dispute(member, peer, now)
+		}
+		return
+	}
+
+	// A dispute is mutual. Without watches to show that the dissenters agree, it would withhold their
+	// responses too.
+	outvotedAt := map[quorum.MemberID]time.Time{member: now}
+	for id, at := range next.outvotedAt {
+		if id != member && now.Sub(at) < disputeTime {
+			outvotedAt[id] = at
+		}
+	}
+	next.outvotedAt = outvotedAt
 }

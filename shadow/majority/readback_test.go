@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
@@ -115,7 +116,6 @@ func TestReadBack_WithholdsWritesOfDivergentMember(t *testing.T) {
 
 				// One of the healthy members asks m1 first.
 				for _, m := range []*simtest.Member{f.m2, f.m3} {
-					time.Sleep(disputeTime)
 					f.reconnect()
 					for range 2 {
 						assert.Equal(f.t, protected, f.relay(f.invoke(m, putKey("b"))), m.Name)
@@ -161,8 +161,6 @@ func TestReadBack_ConfirmsNothingThatMemberHasNotWritten(t *testing.T) {
 			assert.NotContains(f.t, []string{protected, withheld}, f.relay(e))
 		}
 
-		header.Revision += 10
-		assert.Equal(f.t, unprotected, f.relay(exchange{putMethod, putKey("a").req, &pb.PutResponse{Header: header}}))
 		f.wantDisputes(0)
 	})
 }
@@ -270,5 +268,16 @@ func TestReadBack_SlowLargeWriteLeavesSmallWritesProtected(t *testing.T) {
 
 		f.inject(wrongWrite, f.m1)
 		f.wantExchange(putKey("a"), withheld)
+	})
+}
+
+func TestReadBack_WithholdsWriteThatPeersLackIfMemberFails(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.inject(skippedWrite, f.m1)
+		f.invoke(f.m2, putKey("k"))
+		write := f.invoke(f.m1, putKey("a"))
+		f.m1.FailReads(rpctypes.ErrGRPCCorrupt)
+		assert.Equal(f.t, withheld, f.relay(write))
 	})
 }

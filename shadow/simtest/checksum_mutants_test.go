@@ -52,8 +52,8 @@ var checksumMutants = []mutant{
 	{
 		name:     "a disputed write withholds the later responses of its member",
 		file:     "shadow/majority/readback.go",
-		original: `if j.isDisputedSoFar.Load()`,
-		mutated:  `if !MUTATED && j.isDisputedSoFar.Load()`,
+		original: `&& len(j.dissenters) > 0`,
+		mutated:  `&& !MUTATED && len(j.dissenters) > 0`,
 		pkg:      majorityPkg,
 		test:     "TestReadBack_KeepsWithholdingAfterDispute",
 		message:  "--- FAIL",
