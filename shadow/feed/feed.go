@@ -90,7 +90,7 @@ func (f *Feed) Want(s Subscriber, ids ...quorum.MemberID) {
 		}
 		delete(f.watches, id)
 		if w.lateness.isLate {
-			f.pauses[id] = f.pauses[id].next(now)
+			f.pauses[id] = f.pauses[id].next(w.lateness.firstSlowAt.Sub(w.requestedAt), now)
 		}
 	}
 

@@ -441,3 +441,19 @@ func TestFeed_GivesUpWatchThatIsNeverConfirmed(t *testing.T) {
 		assert.Contains(f.t, f.a.calls, "m1 changed 60")
 	})
 }
+
+func TestFeed_NeverPausesForRegularBursts(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		for range 20 {
+			f.keepWanting(10*time.Second, func() { require.Empty(f.t, f.Paused()) })
+			numOpened := f.numOpened.Load()
+			f.delay.Store(int64(5 * time.Second))
+			f.keepWanting(4*time.Second, func() {
+				if f.numOpened.Load() > numOpened {
+					f.delay.Store(0) // the new watch has skipped the burst
+				}
+			})
+			require.Equal(f.t, numOpened+1, f.numOpened.Load())
+		}
+	})
+}

@@ -9,6 +9,9 @@ const (
 	// maxLateness is how long a watch may take to deliver a revision that its member has reported. No
 	// response waits for longer.
 	maxLateness = time.Second
+	// A watch that has delivered every revision within slowLateness for its first provingTime fits the link.
+	slowLateness = 300 * time.Millisecond
+	provingTime  = 3 * time.Second
 	// The pauses between late watches grow by pauseFactor, from minPause to maxPause. They grow quickly,
 	// because each attempt fills the link again for a few seconds.
 	minPause    = 4 * time.Second
@@ -22,16 +25,23 @@ type lateness struct {
 	// there, because on a busy cluster, a healthy watch is always slightly behind the newest revision.
 	target    int64
 	owedSince time.Time
-	isLate    bool // stays set
+	// firstSlowAt is when the watch first began to owe a revision for slowLateness, or zero.
+	firstSlowAt time.Time
+	isLate      bool // stays set
 }
 
 // observe notes that the watch has delivered one revision, and that the member has reported another.
 func (l *lateness) observe(delivered, reported int64, now time.Time) {
 	if delivered >= l.target {
 		l.target, l.owedSince = reported, now
-	} else if now.Sub(l.owedSince) >= maxLateness {
-		l.isLate = true
+		return
 	}
+
+	owedFor := now.Sub(l.owedSince)
+	if owedFor >= slowLateness && l.firstSlowAt.IsZero() {
+		l.firstSlowAt = l.owedSince
+	}
+	l.isLate = l.isLate || owedFor >= maxLateness
 }
 
 // A pause is the time between a late watch of a member and the next one. The zero value has long ended.
@@ -42,10 +52,11 @@ type pause struct {
 
 func (p pause) isActive(now time.Time) bool { return now.Before(p.endsAt) }
 
-// next returns the pause after another late watch. If the watches have kept up for maxPause, the cause is
-// probably a single burst of writes, and restarting at once is enough to skip the backlog.
-func (p pause) next(now time.Time) pause {
-	if now.Sub(p.endsAt) > maxPause {
+// next returns the pause after another late watch, which had kept up well for keptUpFor. If it did so for a
+// while, the cause is a burst of writes rather than a link that is too slow, and restarting at once is enough
+// to skip the backlog. Regular bursts would otherwise keep the watches paused nearly all the time.
+func (p pause) next(keptUpFor time.Duration, now time.Time) pause {
+	if keptUpFor >= provingTime || now.Sub(p.endsAt) > maxPause {
 		return pause{endsAt: now}
 	}
 	length := min(max(pauseFactor*p.length, minPause), maxPause)
