@@ -8,7 +8,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/shadow/majority/claim"
 	"github.com/etcd-parallax/parallax/shadow/simtest"
@@ -194,4 +196,19 @@ func TestDoubts_KeepTheirClocksBeyondLimit(t *testing.T) {
 	later := start.Add(2 * doubtLifetime)
 	assert.Equal(t, later, ds.see(doubtID{}, later, nil).firstSeenAt)
 	assert.Len(t, ds.byID, 1)
+}
+
+func TestChecksums_NoticeCorruptKeyOrModRevision(t *testing.T) {
+	for name, corrupt := range map[string]func(*mvccpb.KeyValue){
+		"key":          func(kv *mvccpb.KeyValue) { kv.Key = []byte("j1") },
+		"mod revision": func(kv *mvccpb.KeyValue) { kv.ModRevision |= 1 << 40 },
+	} {
+		simulate(t, func(f *fixture) {
+			f.storeOldKeysAndKillM3()
+			e := f.invoke(f.m1, get("k1"))
+			e.resp = proto.Clone(e.resp)
+			corrupt(e.resp.(*pb.RangeResponse).Kvs[0])
+			assert.Equal(f.t, withheld, f.relay(e), name)
+		})
+	}
 }

@@ -40,7 +40,7 @@ const (
 	// Matches means that a majority has agreed on this very record.
 	Matches
 	// Fails means that a majority has agreed on another record under the same mod revision, or on a newer
-	// record that the read should have returned.
+	// record that the read should have returned, or that the mod revision is beyond the read.
 	Fails
 )
 
@@ -56,7 +56,8 @@ type Table struct {
 	scan   scanProgress
 }
 
-// Check compares a record with its key's checksum. The record was read at the revision readAt or later.
+// Check compares a record with its key's checksum. readAt is the revision of the read. If only a lower
+// bound is known, the caller must raise that bound to the record's mod revision.
 func (t *Table) Check(s Sum, readAt int64) Result {
 	sh := t.lockShard(s.keyHash)
 	defer sh.mu.Unlock()
@@ -66,7 +67,7 @@ func (t *Table) Check(s Sum, readAt int64) Result {
 		return Unknown
 	case s.modRevision == e.revision && s.digest == e.digest:
 		return Matches
-	case s.modRevision == e.revision, s.modRevision < e.revision && e.revision <= readAt:
+	case s.modRevision == e.revision, s.modRevision < e.revision && e.revision <= readAt, s.modRevision > readAt:
 		return Fails
 	}
 	return Unknown

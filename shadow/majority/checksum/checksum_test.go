@@ -31,12 +31,13 @@ func TestCheck(t *testing.T) {
 		readAt int64
 		want   Result
 	}{
-		"the same record":           {sum("k", 5, right), 9, Matches},
-		"another digest":            {sum("k", 5, wrong), 9, Fails},
-		"a lost update":             {sum("k", 3, right), 5, Fails},
-		"an older revision":         {sum("k", 3, wrong), 4, Unknown},
-		"an update that was missed": {sum("k", 7, wrong), 9, Unknown},
-		"another key":               {sum("l", 5, wrong), 9, Unknown},
+		"the same record":              {sum("k", 5, right), 9, Matches},
+		"another digest":               {sum("k", 5, wrong), 9, Fails},
+		"a lost update":                {sum("k", 3, right), 5, Fails},
+		"an older revision":            {sum("k", 3, wrong), 4, Unknown},
+		"an update that was missed":    {sum("k", 7, wrong), 9, Unknown},
+		"a mod revision in the future": {sum("k", 69, wrong), 9, Fails},
+		"another key":                  {sum("l", 5, wrong), 9, Unknown},
 	} {
 		assert.Equal(t, tt.want, table.Check(tt.record, tt.readAt), name)
 	}
