@@ -45,10 +45,10 @@ func (t tally) countVotes(ids []quorum.MemberID) (n int) {
 // followedBy returns a, extended by the next revision on which a majority has agreed. It starts over after a
 // gap.
 func (a agreement) followedBy(revision int64) agreement {
-	if revision != a.reached+1 {
+	if revision > a.reached+1 {
 		a.after = revision - 1
 	}
-	return agreement{a.after, revision}
+	return agreement{a.after, max(a.reached, revision)}
 }
 
 // rememberChange records a change that a majority has made.

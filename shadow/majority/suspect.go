@@ -96,6 +96,7 @@ func (r *recordWait) startSuspectJobs(s *watchState, member *cluster.Member) {
 
 	var toRead []pendingClaim
 	var unconfirmed objections
+	lacksSpareVoter := r.watcher.cfg.Breaker.Status() == compare.NoSpareVoter
 	for _, c := range suspects {
 		c.message.worsen(reasonChecksum)
 		if s.isConfirmedByWatches(member.ID, c.Claim) {
@@ -103,7 +104,7 @@ func (r *recordWait) startSuspectJobs(s *watchState, member *cluster.Member) {
 		}
 
 		d := r.watcher.doubts.see(doubtID{member.ID, idOf(c.Claim)}, time.Now(), nil)
-		if until := d.firstSeenAt.Add(maxSuspicionTime); d.hasBrokenRead {
+		if until := d.firstSeenAt.Add(maxSuspicionTime); d.hasBrokenRead && lacksSpareVoter {
 			r.final.extendSuspicion(until)
 		} else {
 			toRead = append(toRead, c)
@@ -111,9 +112,13 @@ func (r *recordWait) startSuspectJobs(s *watchState, member *cluster.Member) {
 		}
 	}
 
-	for _, j := range r.groupIntoJobs(s, member, toRead, func([]claim.Claim) lane { return suspectRecords }) {
-		j.suspectUntil = unconfirmed.suspectUntil
-		r.await(j)
+	// After a restore, every record of a list can be suspect. A job reads its batches one after another, so
+	// give each batch a job of its own.
+	for batch := range slices.Chunk(toRead, maxBatchKeys) {
+		for _, j := range r.groupIntoJobs(s, member, batch, func([]claim.Claim) lane { return suspectRecords }) {
+			j.suspectUntil = unconfirmed.suspectUntil
+			r.await(j)
+		}
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/shadow/majority/checksum"
 	"github.com/etcd-parallax/parallax/shadow/majority/claim"
 	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
@@ -136,6 +137,13 @@ func TestChecksums_ReadNoKeyAgainThatHasCrashedLastPeer(t *testing.T) {
 			require.Equal(f.t, unprotected, f.relay(f.invoke(f.m1, get(key))))
 			require.True(f.t, f.m2.IsRunning())
 		}
+
+		// With a spare voter, even a response whose claims are not verified is worth the risk again.
+		f.m2.CrashOnRead()
+		f.m3.Start()
+		time.Sleep(settleTime)
+		f.overload[smallRecords].observe(time.Now(), jobTimeout)
+		f.wantExchange(get(key), withheld)
 	})
 }
 
@@ -211,4 +219,23 @@ func TestChecksums_NoticeCorruptKeyOrModRevision(t *testing.T) {
 			assert.Equal(f.t, withheld, f.relay(e), name)
 		})
 	}
+}
+
+func TestChecksums_WithholdNoLongListIfAllAreStale(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		for i := range 25 {
+			var puts []*pb.RequestOp
+			for j := range 100 {
+				puts = append(puts, putOp(fmt.Sprint("k", i, "/", j)))
+			}
+			f.write(puts...)
+		}
+		f.storeOldKeys()
+		f.setPeerLatency(70 * time.Millisecond)
+		list := f.invoke(f.m1, listOldKeys())
+		for _, kv := range list.resp.(*pb.RangeResponse).Kvs {
+			f.checksums.Put(checksum.Of(kv.Key, kv.ModRevision, 1))
+		}
+		assert.Equal(f.t, unprotected, f.relay(list))
+	})
 }
