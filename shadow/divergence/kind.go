@@ -57,24 +57,30 @@ const (
 // describe a difference in the current contents of one key.
 func (k Kind) IsSingleKey() bool { return k == MissingKey || k == ExtraKey || k == ChangedKey }
 
-// Judge returns a copy of f with Divergent set according to [Attribute] and f.Remembered. It also fills in Kind and
-// WriteRevision, unless the comparison has already set them. voterIDs must list all voters, including
-// voters that did not respond.
+// Judge returns a copy of f that blames the members that [Attribute] names. voterIDs must list all voters,
+// including voters that did not respond. It is for comparisons that have no memory of earlier findings.
 func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
-	f.Divergent = Attribute(f, voterIDs)
+	if f.Rule == RuleIntegrity {
+		// Damage within a member's database is evident without a vote, even if all members have it.
+		return f.Blame(f.Members())
+	}
+	divergent := Attribute(f, voterIDs)
 	if len(f.Remembered) > 0 {
 		isRemembered := func(id quorum.MemberID) bool { return slices.Contains(f.Remembered, id) }
-		f.IsMajorityCopy = slices.ContainsFunc(f.Divergent, isRemembered)
-		if f.Divergent = slices.DeleteFunc(f.Members(), isRemembered); f.IsMajorityCopy {
-			f.Divergent = nil
+		f.IsMajorityCopy = slices.ContainsFunc(divergent, isRemembered)
+		if divergent = slices.DeleteFunc(f.Members(), isRemembered); f.IsMajorityCopy {
+			divergent = nil
 		}
 	}
+	return f.Blame(divergent)
+}
 
+// Blame returns a copy of f with the given divergent members, which are sorted, and make up all groups but at most
+// one. It also fills in Kind and WriteRevision, unless the comparison has already set them.
+func (f Finding) Blame(divergent []quorum.MemberID) Finding {
+	f.Divergent = divergent
 	switch {
-	case f.Rule == RuleIntegrity:
-		// Damage within a member's database is evident without a vote, even if all members have it.
-		f.Divergent = f.Members()
-	case f.Kind != "":
+	case f.Rule == RuleIntegrity, f.Kind != "":
 		// Keep the kind that the comparison has chosen.
 	case f.Rule == RuleKey:
 		f.Kind = f.keyKind()
