@@ -9,11 +9,11 @@ import (
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
-	"github.com/etcd-parallax/parallax/shadow/majority"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 // A tie over data makes the gates relay the disputed record, so m3 must get time to break the tie.
-func TestCurrentTie_CountsTieBreakFromTie(t *testing.T) {
+func TestTie_CountsTieBreakFromTie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixtureWithRareProbes(t)
 		f.incident.Record(divergence.Finding{Rule: divergence.RuleLease, Subject: "7", Groups: []divergence.Group{
@@ -28,16 +28,16 @@ func TestCurrentTie_CountsTieBreakFromTie(t *testing.T) {
 			{Members: []quorum.MemberID{2}},
 		}}
 		f.incident.Record(tie)
-		time.Sleep(tieBreakTime - 1)
-		assert.Equal(t, majority.NoTie, f.currentTie())
+		time.Sleep(trust.TieBreakTime - 1)
+		assert.Equal(t, trust.PendingTie, f.incident.Snapshot().Verdict.Tie)
 
 		f.incident.Record(tie) // finding the tie again must not prolong the wait
 		time.Sleep(time.Nanosecond)
-		assert.Equal(t, majority.TieOverData, f.currentTie())
+		assert.Equal(t, trust.TieOverData, f.incident.Snapshot().Verdict.Tie)
 	})
 }
 
-func TestCurrentTie_DependsOnWhatDiffers(t *testing.T) {
+func TestTie_DependsOnWhatDiffers(t *testing.T) {
 	type ids = []quorum.MemberID
 	type findings = []divergence.Finding
 	split := func(rule divergence.Rule, groups ...ids) divergence.Finding {
@@ -52,20 +52,20 @@ func TestCurrentTie_DependsOnWhatDiffers(t *testing.T) {
 	for name, tc := range map[string]struct {
 		findings findings
 		isM3Down bool
-		want     majority.Tie
+		want     trust.Tie
 	}{
-		"a majority agrees":  {findings: findings{split(revision, ids{1, 2}, ids{3})}, want: majority.NoTie},
-		"only leases differ": {findings: findings{split(lease, ids{1}, ids{2}, ids{3})}, want: majority.NoTie},
-		"all voters differ":  {findings: findings{allKeysDiffer}, want: majority.TieOverData},
+		"a majority agrees":  {findings: findings{split(revision, ids{1, 2}, ids{3})}, want: trust.NoTie},
+		"only leases differ": {findings: findings{split(lease, ids{1}, ids{2}, ids{3})}, want: trust.NoTie},
+		"all voters differ":  {findings: findings{allKeysDiffer}, want: trust.TieOverData},
 		"no voter can break the tie": {
-			findings: findings{split(key, ids{1}, ids{2})}, isM3Down: true, want: majority.TieOverData,
+			findings: findings{split(key, ids{1}, ids{2})}, isM3Down: true, want: trust.TieOverData,
 		},
-		"most voters are divergent": {
+		"a divergent voter breaks no tie": {
 			findings: findings{split(key, ids{1, 2}, ids{3}), split(key, ids{1, 3}, ids{2})},
-			want:     majority.TieOverData,
+			want:     trust.TieOverData,
 		},
 		"revisions take precedence": {
-			findings: findings{allKeysDiffer, split(revision, ids{1}, ids{2})}, want: majority.TieOverRevisions,
+			findings: findings{allKeysDiffer, split(revision, ids{1}, ids{2})}, want: trust.TieOverRevisions,
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -77,7 +77,7 @@ func TestCurrentTie_DependsOnWhatDiffers(t *testing.T) {
 			for _, finding := range tc.findings {
 				f.incident.Record(finding)
 			}
-			assert.Equal(t, tc.want, f.currentTie(), name)
+			assert.Equal(t, tc.want, f.incident.Snapshot().Verdict.Tie, name)
 		})
 	}
 }

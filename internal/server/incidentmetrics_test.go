@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
@@ -23,11 +24,12 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 		{Members: []quorum.MemberID{1}, State: divergence.State{Revision: 9}},
 	}
 	findings := func(divergent []quorum.MemberID, kinds ...divergence.Kind) incident.Snapshot {
-		s := incident.Snapshot{State: incident.State{ID: "a", Divergent: divergent}}
+		s := incident.Snapshot{State: incident.State{ID: "a", Record: trust.Record{Divergent: divergent}}}
 		for _, kind := range kinds {
 			s.Findings = append(s.Findings, &divergence.Finding{Kind: kind, Divergent: divergent, Groups: groups})
 		}
 		s.Suspects = s.Findings[0].Suspects()
+		s.Verdict = trust.Decide(trust.Input{Record: s.Record, Findings: s.Findings})
 		return s
 	}
 	m1 := []quorum.MemberID{1}

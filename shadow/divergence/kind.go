@@ -64,15 +64,7 @@ func (f Finding) Judge(voterIDs []quorum.MemberID) Finding {
 		// Damage within a member's database is evident without a vote, even if all members have it.
 		return f.Blame(f.Members())
 	}
-	divergent := Attribute(f, voterIDs)
-	if len(f.Remembered) > 0 {
-		isRemembered := func(id quorum.MemberID) bool { return slices.Contains(f.Remembered, id) }
-		f.IsMajorityCopy = slices.ContainsFunc(divergent, isRemembered)
-		if divergent = slices.DeleteFunc(f.Members(), isRemembered); f.IsMajorityCopy {
-			divergent = nil
-		}
-	}
-	return f.Blame(divergent)
+	return f.Blame(Attribute(f, voterIDs))
 }
 
 // Blame returns a copy of f with the given divergent members, which are sorted, and make up all groups but at most

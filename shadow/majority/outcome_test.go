@@ -1,6 +1,10 @@
 package majority
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/etcd-parallax/parallax/shadow/trust"
+)
 
 func TestEvidence_Outcome(t *testing.T) {
 	for _, tt := range []struct {
@@ -8,7 +12,7 @@ func TestEvidence_Outcome(t *testing.T) {
 		want     reason
 	}{
 		{evidence{changes: agreed}, noReason},
-		{evidence{changes: agreed, tie: TieOverRevisions}, noReason},
+		{evidence{changes: agreed, tie: trust.TieOverRevisions}, noReason},
 
 		// Missing confirmation fails open.
 		{evidence{changes: silent}, reasonSilence},
@@ -28,10 +32,10 @@ func TestEvidence_Outcome(t *testing.T) {
 		{evidence{changes: agreed, areRecordsDisputed: true, records: reasonNoSpareVoter}, reasonDispute},
 
 		// A tie over data excuses different records, but not different changes.
-		{evidence{changes: agreed, tie: TieOverData}, reasonTie},
-		{evidence{changes: agreed, tie: TieOverData, areRecordsDisputed: true}, reasonTie},
-		{evidence{changes: silent, tie: TieOverData, areRecordsDisputed: true}, reasonSilence},
-		{evidence{changes: disputed, tie: TieOverData}, reasonDispute},
+		{evidence{changes: agreed, tie: trust.TieOverData}, reasonTie},
+		{evidence{changes: agreed, tie: trust.TieOverData, areRecordsDisputed: true}, reasonTie},
+		{evidence{changes: silent, tie: trust.TieOverData, areRecordsDisputed: true}, reasonSilence},
+		{evidence{changes: disputed, tie: trust.TieOverData}, reasonDispute},
 
 		// A pause neither protects nor withholds.
 		{evidence{changes: agreed, isPaused: true}, reasonSilence},

@@ -49,7 +49,7 @@ func TestWatchState_ConfirmsClaimOnlyWithMajority(t *testing.T) {
 	}{
 		"one peer":                       {deliveredBy: ids{2}, want: true},
 		"only the member":                {deliveredBy: ids{1}},
-		"avoided peer":                   {deliveredBy: ids{1, 2}, avoided: ids{2}},
+		"avoided peer":                   {deliveredBy: ids{1, 2}, avoided: ids{2}, want: true}, // its changes count
 		"one peer of an avoided member":  {deliveredBy: ids{1, 2}, avoided: ids{1}},
 		"two peers of an avoided member": {deliveredBy: ids{2, 3}, avoided: ids{1}, want: true},
 		"range that may have other keys": {deliveredBy: ids{1, 2, 3}, rangeEnd: "l"},

@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/majority/checksum"
 	"github.com/etcd-parallax/parallax/shadow/majority/claim"
 	"github.com/etcd-parallax/parallax/shadow/simtest"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 const corruptValue = "a record changed"
@@ -77,7 +78,7 @@ func TestChecksums_ApplyBeyondEveryLimitOnVerification(t *testing.T) {
 			return f.outcomeOf(func() { showResponse(c, marshal(f.t, e.resp), 16<<10) })
 		},
 		"a tie": func(f *fixture, e exchange) string {
-			f.SetTie(TieOverData)
+			f.SetVerdict(trust.Verdict{Tie: trust.TieOverData})
 			time.Sleep(time.Second)
 			return f.relay(e)
 		},

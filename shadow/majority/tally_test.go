@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 func TestTally_MajorityCatchesUpDespiteDispute(t *testing.T) {
@@ -23,7 +24,9 @@ func TestTally_MajorityCatchesUpDespiteDispute(t *testing.T) {
 }
 
 func TestTally_SilenceIsDisputeOnlyDuringTieOverRevisions(t *testing.T) {
-	for tie, want := range map[Tie]verdict{NoTie: silent, TieOverData: silent, TieOverRevisions: disputed} {
+	for tie, want := range map[trust.Tie]verdict{
+		trust.NoTie: silent, trust.TieOverData: silent, trust.TieOverRevisions: disputed,
+	} {
 		require.Equal(t, want, tally{voters: ids{1, 2, 3}, tie: tie}.decide(1, span{4, 5}, time.Now()), "tie %d", tie)
 	}
 }

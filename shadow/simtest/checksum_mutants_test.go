@@ -212,9 +212,9 @@ var checksumMutants = []mutant{
 	},
 	{
 		name:     "a checksum convicts no majority",
-		file:     "shadow/divergence/kind.go",
-		original: `; f.IsMajorityCopy {`,
-		mutated:  `; !MUTATED && f.IsMajorityCopy {`,
+		file:     "shadow/trust/judge.go",
+		original: `majority >= 0 && remembered >= 0 &&`,
+		mutated:  `!MUTATED && majority >= 0 && remembered >= 0 &&`,
 		test:     "TestChecksums_DrainNobodyIfMajorityIsCopy",
 		message:  "--- FAIL",
 	},

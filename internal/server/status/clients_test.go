@@ -43,10 +43,11 @@ func TestWriteText_DescribesClients(t *testing.T) {
 	} {
 		f := newFixture()
 		f.Members[0].ClientConnections, f.Members[0].ProbeSeconds = new(66), 0.0835
-		if tt.isDivergent {
+		if tt.hasLostMajority {
+			f.open(f.newHistory(keyOn2("/a", 9, 0), tieOf(1, 3)))
+		} else if tt.isDivergent {
 			f.open(f.newHistory(keyOn2("/a", 9, 0)))
 		}
-		f.Detector.Incident.HasLostMajority = tt.hasLostMajority
 		f.Proxy = &ProxyState{
 			ListenURLs: f.Proxy.ListenURLs, HasUsableEndpoint: true, ResetMode: config.ResetNone,
 			Admission: tt.admission, Failovers: tt.failovers, DrainsDivergent: !tt.keepsDivergent,

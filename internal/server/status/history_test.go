@@ -19,6 +19,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 // keyOn2 returns a finding on a key that m2 and the others have last modified at the
@@ -41,7 +42,8 @@ func keyOn2(key string, majority, minority int64) *divergence.Finding {
 func (f *fixture) newHistory(findings ...*divergence.Finding) incident.History {
 	ids := []quorum.MemberID{2}
 	return incident.History{Findings: findings, State: incident.State{
-		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids, Divergent: ids, Avoided: ids,
+		ID: "770c91d2", OpenedAt: f.Now.Add(-3 * time.Hour), Suspects: ids,
+		Record: trust.Record{Divergent: ids, Avoided: ids},
 	}}
 }
 
@@ -73,7 +75,7 @@ func TestWriteText_FollowsIncident(t *testing.T) {
 		if len(s.Avoided) > 0 {
 			f.member("2").Routing = report.RoutingDrained
 		}
-		f.Detector.Incident = s
+		f.Detector.Incident = decided(s)
 		f.Detector.History = a
 		f.Proxy.Drain = drain
 		f.Instance = report.Instance{Host: "m1", PID: 7, ListenURLs: []string{"http://127.0.0.1:23790"}}

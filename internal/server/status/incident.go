@@ -1,12 +1,14 @@
 package status
 
 import (
+	"maps"
 	"slices"
 
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/incident"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 // maxDifferencesPerKind keeps a status report small. The remaining differences are in the
@@ -28,17 +30,15 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	}
 
 	r.Status = report.StatusDivergent
-	r.Incident = &report.Incident{ID: s.ID, OpenedAt: report.Time{Time: s.OpenedAt}}
-
-	r.Incident.IsConfirming = len(s.Suspects) == 0 && len(s.Findings) == 0 && !s.HasLostMajority
+	r.Incident = &report.Incident{
+		ID: s.ID, OpenedAt: report.Time{Time: s.OpenedAt}, SuspectIDs: formatIDs(s.Suspects),
+		IsConfirming: len(s.Suspects) == 0 && len(s.Findings) == 0,
+	}
 
 	// Mark the suspects independently of the findings. A member remains a suspect even if it has no
 	// current finding, as happens after Parallax restarts.
 	for _, id := range s.Suspects {
-		m := findOrAddMember(r, id)
-		if slices.Contains(s.Divergent, id) {
-			m.Status = report.MemberDivergent
-		} else if m.Status == report.MemberOK {
+		if m := findOrAddMember(r, id); m.Status == report.MemberOK {
 			m.Status = report.MemberUnverified
 		}
 	}
@@ -57,34 +57,38 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 	}
 
 	r.Summary = names.summarize(s, &findings)
-	warnOfCopiedMajority(r, s, names)
-	if s.HasLostMajority {
-		markAllConflicting(r)
+	addStandings(r, s.Verdict)
+	warnOfSurvivors(r, s, names)
+}
+
+var statusByStanding = map[trust.Standing]report.MemberStatus{
+	trust.Tied: report.MemberConflicting, trust.Divergent: report.MemberDivergent, trust.Convicted: report.MemberDivergent,
+}
+
+// addStandings sets the status of each member that is not trusted.
+func addStandings(r *report.Report, v trust.Verdict) {
+	for _, id := range slices.Sorted(maps.Keys(v.Standings)) {
+		findOrAddMember(r, id).Status = statusByStanding[v.Standings[id]]
+	}
+	if tied := v.Members(trust.Tied); len(tied) > 0 {
+		r.WarnOfNoMajority(formatIDs(tied))
 	}
 }
 
-// warnOfCopiedMajority names the members that a majority outvotes, although only they pass a checksum.
-func warnOfCopiedMajority(r *report.Report, s incident.Snapshot, names Namer) {
-	if i := slices.IndexFunc(s.Findings, func(f *divergence.Finding) bool { return f.IsMajorityCopy }); i >= 0 {
-		ids := s.Findings[i].Remembered
-		r.Warn(report.Noticef(report.CodeMajorityIsCopy, "The record on which the members agreed earlier is now only on "+
-			"%s. The majority has probably copied the damage from one of its members in a raft snapshot.",
-			report.JoinWords(names.Members(ids))).WithMembers(formatIDs(ids)...))
+// warnOfSurvivors names the members that have the right data, if they are no majority.
+func warnOfSurvivors(r *report.Report, s incident.Snapshot, names Namer) {
+	warn := func(format string, ids []quorum.MemberID) {
+		r.Warn(report.Noticef(report.CodeMajorityIsCopy, format+" The others have probably copied the damage from "+
+			"each other in a raft snapshot.", report.JoinWords(names.Members(ids))).WithMembers(formatIDs(ids)...))
 	}
-}
 
-// markAllConflicting marks every reachable member as conflicting, even if a finding showed it to be
-// divergent. Once too few trusted voters agree, the majority in a single finding may consist of
-// damaged members, so no member can be called either correct or divergent.
-func markAllConflicting(r *report.Report) {
-	var ids []string
-	for i, m := range r.Members {
-		if m.Status != report.MemberUnreachable {
-			r.Members[i].Status = report.MemberConflicting
-			ids = append(ids, m.ID)
-		}
+	i := slices.IndexFunc(s.Findings, func(f *divergence.Finding) bool { return f.IsMajorityCopy })
+	switch {
+	case len(s.Verdict.Survivors) > 0:
+		warn("Every voter but %s has diverged.", s.Verdict.Survivors)
+	case i >= 0:
+		warn("The record on which the members agreed earlier is now only on %s.", s.Findings[i].Remembered)
 	}
-	r.WarnOfNoMajority(ids)
 }
 
 // findOrAddMember returns r's entry for a member, adding a placeholder if there is none. An
@@ -108,6 +112,7 @@ func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string 
 	// divergent side. Majorities can overlap, which is why list removes duplicates.
 	others := slices.DeleteFunc(slices.Concat(findings.Majorities...), findings.IsDivergent)
 
+	convicted, tied := s.Verdict.Members(trust.Convicted), s.Verdict.Members(trust.Tied)
 	switch {
 	case len(s.Suspects) == 0:
 		return "the divergent member was removed, and the incident closes once all keys have been compared again"
@@ -115,11 +120,13 @@ func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string 
 		// The known differences have disappeared, or Parallax has restarted and forgotten them.
 		// Only a scan can clear the suspects.
 		return "Parallax is waiting for a full scan to show whether the data still differs on " + list(s.Suspects)
-	case s.HasLostMajority:
-		return list(slices.Concat(s.Suspects, others)) + " differ, and no majority agrees"
+	case s.Verdict.Tie != trust.NoTie && len(convicted) > 0:
+		return list(convicted) + " had diverged, and now " + list(tied) + " differ too, with no majority"
+	case s.Verdict.Tie != trust.NoTie:
+		return list(tied) + " differ, and no majority agrees"
 	case len(divergent) == 0 || len(others) == 0:
-		// Either all findings are ties, or every member of a majority is divergent in another
-		// finding.
+		// Either all findings are ties over leases or member lists, or every member of a majority is
+		// divergent in another such finding.
 		return list(s.Suspects) + " differ, and no majority agrees"
 	case len(divergent) == 1:
 		return list(divergent) + " differs from " + list(others)

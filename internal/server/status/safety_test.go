@@ -16,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/majority"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
@@ -154,7 +155,7 @@ func TestBuild_ConfirmsRepair(t *testing.T) {
 	f := newBusyFixture()
 	f.divergeM2()
 	f.Members[1].ID = "4"
-	f.Detector.Incident.Suspects, f.Detector.Incident.Divergent, f.Detector.Incident.Findings = nil, nil, nil
+	f.Detector.Incident = incident.Snapshot{State: incident.State{ID: f.Detector.Incident.ID}}
 	r := Build(f.InstanceState)
 
 	assert.Equal(t, "confirming the repair", r.Monitoring.Headline)
@@ -189,7 +190,7 @@ func TestBuild_AdvisesRestartIfCachesAreStale(t *testing.T) {
 		"Parallax restarted": {func(f *fixture) { f.Proxy.Drain = nil }, true},
 		"Parallax restarted, and the member is removed": {func(f *fixture) {
 			f.Proxy.Drain, f.Members[1].ID = nil, "4"
-			f.Detector.Incident.Suspects, f.Detector.Incident.Divergent, f.Detector.Incident.Findings = nil, nil, nil
+			f.Detector.Incident = incident.Snapshot{State: incident.State{ID: f.Detector.Incident.ID}}
 		}, true},
 	} {
 		f := newBusyFixture()

@@ -22,6 +22,7 @@ import (
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
 	"github.com/etcd-parallax/parallax/shadow/scan"
+	"github.com/etcd-parallax/parallax/shadow/trust"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -63,7 +64,7 @@ func (f *fixture) member(id string) *report.Member {
 // open opens the incident that a describes.
 func (f *fixture) open(a incident.History) {
 	f.Detector.History = a
-	f.Detector.Incident = incident.Snapshot{State: a.State, Findings: a.Findings}
+	f.Detector.Incident = decided(incident.Snapshot{State: a.State, Findings: a.Findings})
 }
 
 func (f *fixture) disconnect(id string) {
@@ -286,4 +287,17 @@ func TestBuild_SaysThatSamplingIsOff(t *testing.T) {
 	f := newFixture()
 	f.Detector.IsSamplingOff = true
 	assert.Contains(t, Build(f.InstanceState).Summary, "but sampling is disabled")
+}
+
+// decided returns s with its verdict on the members 1, 2 and 3.
+func decided(s incident.Snapshot) incident.Snapshot {
+	s.Verdict = trust.Decide(trust.Input{Record: s.Record, Voters: []quorum.MemberID{1, 2, 3}, Findings: s.Findings})
+	return s
+}
+
+// tieOf returns a finding on a key that only one of two members has.
+func tieOf(having, lacking quorum.MemberID) *divergence.Finding {
+	f := keyOn2("/tie", 10, 0)
+	f.Groups[0].Members, f.Groups[1].Members, f.Divergent = []quorum.MemberID{having}, []quorum.MemberID{lacking}, nil
+	return f
 }

@@ -229,7 +229,7 @@ func testTieLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tie.Divergent, tie.Groups[1].Members = nil, []quorum.MemberID{2, 4}
 	state := incident.State{ID: "770c91d2", OpenedAt: time.Now(), Suspects: []quorum.MemberID{1, 2, 3, 4}}
 	s := stateWithMembers(4)
-	s.Detector.Incident = incident.Snapshot{State: state, Findings: []*divergence.Finding{tie}}
+	s.Detector.Incident = openIncident(state, tie)
 	s.Detector.History = incident.History{State: state, Findings: []*divergence.Finding{tie}}
 	b.setStatus(status.Build(s))
 	tab.open(b.url)

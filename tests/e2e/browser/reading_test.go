@@ -124,8 +124,7 @@ func testKeysOfTie(t *testing.T, tab *browserTab, b *fakeBackend) {
 	findings = append(findings, onThird, tie)
 
 	s := stateWithHistory(findings...)
-	s.Detector.Incident.State, s.Detector.Incident.Findings = s.Detector.History.State, findings
-	s.Detector.Incident.HasLostMajority = true
+	s.Detector.Incident = openIncident(s.Detector.History.State, findings...)
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
 	tab.waitForTexts("#key-count, #omitted", "502 keys differ", "This list shows 10 of the keys.")
