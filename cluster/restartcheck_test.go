@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/etcd-parallax/parallax/cluster"
+	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
@@ -117,6 +118,21 @@ func TestRestartCheck_IsNotAwaitedIfImpossibleOrUseless(t *testing.T) {
 
 // Clients wait for at most three seconds, so neither the probe interval nor the probe of a host that
 // is powered off may delay a restart check.
+func TestRestartCheck_IsNotAwaitedIfMajorityNeedsAvoidedMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := etcdtest.Start(t, 3, 7)
+		tracker := newCheckingTracker(cluster.Config{Endpoints: c.Endpoints()})
+		runRounds(t, tracker, 1)
+		tracker.SetAvoidedMembers([]quorum.MemberID{tracker.View().MemberAt(c.Endpoints()[0]).ID})
+		runRounds(t, tracker, 1)
+		assertRestartChecks(t, tracker, checkPending, checkPending, checkPending)
+
+		c.Members[2].Stop()
+		runRounds(t, tracker, 1)
+		assertRestartChecks(t, tracker, checkImpossible, checkImpossible, checkPending)
+	})
+}
+
 func TestProbeSoon_FindsRestartedMemberAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := etcdtest.Start(t, 3, 7)
