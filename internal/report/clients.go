@@ -48,11 +48,11 @@ type ClientStatus struct {
 type ClientSafety string
 
 const (
+	// SafetyNotServed means that requests fail: no member can serve clients, the cluster has no leader, responses
+	// are withheld, an etcd alarm blocks writes, or all clients are being refused.
+	SafetyNotServed ClientSafety = "not_served"
 	// SafetyAtRisk means that clients can reach a member whose data is known to differ.
 	SafetyAtRisk ClientSafety = "at_risk"
-	// SafetyNotServed means that no member can serve clients, that an etcd alarm blocks writes, or
-	// that all clients are being refused.
-	SafetyNotServed ClientSafety = "not_served"
 	// SafetyDegraded means that clients are not known to be at risk, but that Parallax might not
 	// notice a divergence, could not protect the clients as configured, has recently refused a
 	// connection, or knows of an expired certificate.

@@ -36,7 +36,7 @@ func (s *server) statusReport(showsKeys bool) *report.Report {
 		Certificates:   s.certs.describe(),
 		LastHour:       s.lastHour.list(),
 		Names:          names,
-		CheckCommand:   s.statusCheckCommand(),
+		Installation:   s.installation(),
 		LogCommand:     logCommand(s.cfg),
 	}
 	for _, ep := range s.cfg.Endpoints {

@@ -98,7 +98,7 @@ func testTieOverData(t *testing.T) {
 	require.NoError(t, c.WaitReady(t.Context()))
 	p := startWaitingProxy(t, c.Endpoints())
 	stalls := harness.MonitorStalls(t, c.OtherMembers(down)...)
-	waitForMajorityWarning(t, p, report.MajorityInactive, "no majority agrees on the stored data")
+	waitForMajorityWarning(t, p, report.MajorityInactive, "majority agrees on the stored data")
 
 	harness.Eventually(t, "a read to be unprotected because of the tie", func() bool {
 		client := harness.Connect(t, p.ClientURL)

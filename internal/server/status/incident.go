@@ -82,14 +82,19 @@ func warnOfSurvivors(r *report.Report, s incident.Snapshot, names Namer) {
 			"each other in a raft snapshot.", report.JoinWords(names.Members(ids))).WithMembers(formatIDs(ids)...))
 	}
 
-	i := slices.IndexFunc(s.Findings, func(f *divergence.Finding) bool { return f.IsMajorityCopy })
+	i := slices.IndexFunc(s.Findings, isMajorityCopy)
 	switch {
 	case len(s.Verdict.Survivors) > 0:
 		warn("Every voter but %s has diverged.", s.Verdict.Survivors)
 	case i >= 0:
 		warn("The record on which the members agreed earlier is now only on %s.", s.Findings[i].Remembered)
+
+		// This counts as a tie, but a majority does agree.
+		r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
 	}
 }
+
+func isMajorityCopy(f *divergence.Finding) bool { return f.IsMajorityCopy }
 
 // findOrAddMember returns r's entry for a member, adding a placeholder if there is none. An
 // incident that was loaded from disk at startup can name a member before any member list has been
@@ -120,6 +125,8 @@ func (n Namer) summarize(s incident.Snapshot, findings *report.Findings) string 
 		// The known differences have disappeared, or Parallax has restarted and forgotten them.
 		// Only a scan can clear the suspects.
 		return "Parallax is waiting for a full scan to show whether the data still differs on " + list(s.Suspects)
+	case slices.ContainsFunc(s.Findings, isMajorityCopy):
+		return "the members differ, and the majority has probably copied the damage"
 	case s.Verdict.Tie != trust.NoTie && len(convicted) > 0:
 		return list(convicted) + " had diverged, and now " + list(tied) + " differ too, with no majority"
 	case s.Verdict.Tie != trust.NoTie:

@@ -16,6 +16,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/incident"
 	"github.com/etcd-parallax/parallax/shadow/majority"
 	"github.com/etcd-parallax/parallax/shadow/monitor"
@@ -221,4 +222,51 @@ func TestBuild_DoesNotTakeStalledOnlyMemberForLostQuorum(t *testing.T) {
 	assert.False(t, r.HasNotice(report.CodeNoQuorum))
 	require.NotEmpty(t, r.NextSteps)
 	assert.Contains(t, r.NextSteps[0].Text, "defragmenting")
+}
+
+// tieM1AndM2 opens an incident in which m3 is down, and the responses of the others are withheld.
+func (f *fixture) tieM1AndM2() {
+	f.disconnect("3")
+	f.member("3").ClientConnections = nil
+	f.open(f.newHistory(tieOf(1, 2)))
+	f.Proxy.Majority = &MajorityState{Status: established}
+	f.Proxy.Majority.WithheldIDs = []quorum.MemberID{1, 2}
+}
+
+func TestBuild_SaysThatWithheldClientsAreNotServed(t *testing.T) {
+	f := newBusyFixture()
+	f.tieM1AndM2()
+	r := Build(f.InstanceState)
+	assert.Equal(t, report.SafetyNotServed, r.Monitoring.Clients.Safety)
+	assert.Contains(t, r.NextSteps[len(r.NextSteps)-1].Text, "restart Parallax with --wait-for-majority=false")
+
+	f.Installation.PauseFile = "/run/my proxy/paused"
+	r = Build(f.InstanceState)
+	assert.Equal(t, "mkdir -p '/run/my proxy' && touch '/run/my proxy/paused'", r.NextSteps[len(r.NextSteps)-1].Command)
+
+	f.Proxy.Majority.IsPaused = true
+	assert.Equal(t, report.SafetyAtRisk, Build(f.InstanceState).Monitoring.Clients.Safety)
+}
+
+func TestBuild_CountsStoppedSuspectAsMissing(t *testing.T) {
+	f := newBusyFixture()
+	f.tieM1AndM2()
+	f.disconnect("1")
+	f.member("1").Role = report.RoleFollower
+	f.Detector.Scan.BlockedBy = compare.NoSpareVoter.Reason()
+
+	r := Build(f.InstanceState)
+	assert.Equal(t, report.SafetyNotServed, r.Monitoring.Clients.Safety)
+	assert.NotContains(t, r.Monitoring.Clients.Summary, "wrong data and lose")
+	assert.Contains(t, string(report.JSONLine(r)), "only 1 of 3 members is present")
+}
+
+func TestBuild_WarnsThatNextSkippedWriteStopsClients(t *testing.T) {
+	const warning = "all requests will fail. To avoid that, let Parallax reach m2"
+	f := newBusyFixture()
+	f.disconnect("2")
+	assert.NotContains(t, Build(f.InstanceState).Monitoring.Clients.Summary, warning, "without the wait")
+
+	f.Proxy.Majority = &MajorityState{Status: established}
+	assert.Contains(t, Build(f.InstanceState).Monitoring.Clients.Summary, warning)
 }

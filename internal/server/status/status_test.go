@@ -15,6 +15,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/config"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/report/advice"
 	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -36,7 +37,7 @@ func newFixture() *fixture {
 	f := &fixture{InstanceState{
 		Now:          now,
 		Names:        testNames,
-		CheckCommand: "parallax check",
+		Installation: advice.Installation{RootCheck: "parallax check", CheckSnapshot: "parallax check-snapshot"},
 		Proxy: &ProxyState{
 			ListenURLs: []string{"http://127.0.0.1:23790"}, HasUsableEndpoint: true,
 			Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true, ResetMode: config.ResetNone,
@@ -279,7 +280,7 @@ func TestBuild_IgnoresScanOfOnlyMember(t *testing.T) {
 		r := f.complete(t)
 		assert.Equal(t, 1, len(r.InconclusiveReasons)+len(r.Warnings), "%v and %v", r.InconclusiveReasons, r.Warnings)
 		require.Len(t, r.NextSteps, 1, "want only the advice to run a check")
-		assert.Equal(t, f.CheckCommand, r.NextSteps[0].Command)
+		assert.Equal(t, f.Installation.RootCheck, r.NextSteps[0].Command)
 	}
 }
 

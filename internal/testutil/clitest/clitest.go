@@ -41,14 +41,14 @@ func ExitCode(err error) int {
 type Constructor[System any] = func(system System, stdout, stderr io.Writer) *cobra.Command
 
 // ShellCalls runs line in bash and returns the argv of every call to parallax, etcdctl, etcdutl,
-// k3s or mv. For example, "parallax check 'a b'" yields {{"parallax", "check", "a b"}}.
+// k3s, mv or rm. For example, "parallax check 'a b'" yields {{"parallax", "check", "a b"}}.
 //
 // These programs are stubbed out, and calling any other program fails the test.
 func ShellCalls(t testing.TB, line string) (calls [][]string) {
 	t.Helper()
 	bash := testutil.RequireProgram(t, "bash")
 	script := "PATH=/nonexistent\n"
-	for _, name := range []string{"parallax", "etcdctl", "etcdutl", "k3s", "mv"} {
+	for _, name := range []string{"parallax", "etcdctl", "etcdutl", "k3s", "mv", "rm"} {
 		script += name + `() { printf '%s\0' ` + name + ` "$@" END; }` + "\n"
 	}
 
