@@ -70,6 +70,7 @@ func (e *testEnv) substitutions() []string {
 		"/etc/parallax/", inDir(""),
 		"/usr/local/bin/", inDir(""),
 		"/var/lib/parallax", inDir("data"),
+		"~/.local/state/parallax", inDir("home/.local/state/parallax"),
 		"/var/lib/etcd", e.target.DataDir,
 		"N1=URL1,N2=URL2,N3=URL3", e.initialCluster(),
 	}
