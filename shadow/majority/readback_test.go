@@ -91,6 +91,13 @@ func TestReadBack_ConfirmsWriteThatWatchesReportLate(t *testing.T) {
 		took := f.timeExchange(putKey("a"), protected)
 		assert.GreaterOrEqual(f.t, took, readBackDelay)
 		assert.Less(f.t, took, 2*readBackDelay)
+
+		for range 20 {
+			assert.Less(f.t, f.timeExchange(putKey("a"), protected), readBackDelay, "while the watches are late")
+		}
+		f.delaysEvents.Store(false)
+		time.Sleep(settleTime)
+		f.wantReads(putKey("a"), 0)
 	})
 }
 

@@ -40,16 +40,30 @@ func (r *writeWait) add(changes []claim.Claim, size int) {
 	r.claims = append(r.claims, changes...)
 }
 
-// isDue reports whether the writes of member should be read back now, given the verdict of the watches.
-func (r *writeWait) isDue(s *watchState, member *cluster.Member, watched verdict) bool {
+// isDue reports whether the writes of member should be read back now, given the watches' verdict on their span.
+func (r *writeWait) isDue(s *watchState, member *cluster.Member, held span, watched verdict) bool {
 	switch {
 	case r.isDecided || watched == agreed || watched == disputed:
 		return false
 	case watched == silent:
 		now := time.Now()
-		return now.Sub(r.heldSince) >= readBackDelay || s.currentVerdict(member.ID, now) == silent
+		return now.Sub(r.heldSince) >= readBackDelay || s.currentVerdict(member.ID, now) == silent ||
+			s.areWatchesLate(member, held, now)
 	}
 	return true // waiting longer would not help
+}
+
+// areWatchesLate reports whether the watches still owe an earlier write that was read back. Behind a full link,
+// every write would otherwise wait for readBackDelay.
+func (s *watchState) areWatchesLate(member *cluster.Member, held span, now time.Time) bool {
+	v := s.byID[member.ID]
+	if v == nil {
+		return false
+	}
+
+	// A revision beyond the held ones can be from before a rollback.
+	owed := v.overtaken.Load()
+	return owed > 0 && owed <= held.after && s.decide(member.ID, span{owed, owed}, now) == silent
 }
 
 // start reads the writes back. While the peers don't answer in time, no response waits for the result.
