@@ -51,6 +51,8 @@ type probeState struct {
 	appliedPrevCommit bool
 	// wasRestored is set once a response on statusConn has satisfied [routing.ProvesRestore].
 	wasRestored bool
+	// hasReconnected is set if statusConn is not the first connection on which the endpoint has answered.
+	hasReconnected bool
 
 	// memberList is the member's own list as a probe read it at listedAt, or nil. The memberLister
 	// may have a newer list; see prober.memberList.
@@ -92,6 +94,7 @@ func (s *probeState) recordStatus(resp *pb.StatusResponse, requestedAt time.Time
 		// This may be a new process, so forget what the old process reported.
 		s.memberList, s.listedAt = nil, time.Time{}
 		s.wasRestored = false
+		s.hasReconnected = s.statusConn != nil
 
 		// This probe can still fail, for example if a restarted member has no leader yet. The
 		// router takes a long streak of failures for a long stall, so leave out the probes during

@@ -116,8 +116,6 @@ func TestRestartCheck_IsNotAwaitedIfImpossibleOrUseless(t *testing.T) {
 	}
 }
 
-// Clients wait for at most three seconds, so neither the probe interval nor the probe of a host that
-// is powered off may delay a restart check.
 func TestRestartCheck_IsNotAwaitedIfMajorityNeedsAvoidedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := etcdtest.Start(t, 3, 7)
@@ -130,9 +128,18 @@ func TestRestartCheck_IsNotAwaitedIfMajorityNeedsAvoidedMember(t *testing.T) {
 		c.Members[2].Stop()
 		runRounds(t, tracker, 1)
 		assertRestartChecks(t, tracker, checkImpossible, checkImpossible, checkPending)
+
+		// If both trusted members reboot, the first must still wait for the second.
+		c.Members[1].Stop()
+		runRounds(t, tracker, 1)
+		c.Members[1].Listen(t, c.Members[1].Addr())
+		runRounds(t, tracker, 2)
+		assertRestartChecks(t, tracker, checkImpossible, checkPending, checkPending)
 	})
 }
 
+// Clients wait for at most three seconds, so neither the probe interval nor the probe of a host that
+// is powered off may delay a restart check.
 func TestProbeSoon_FindsRestartedMemberAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := etcdtest.Start(t, 3, 7)
