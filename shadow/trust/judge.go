@@ -99,7 +99,7 @@ func (c trial) findUnopposed(isDisproved func(i, right int) bool) int {
 	for right, candidate := range c.finding.Groups {
 		isOpposed := !c.hasTrustedVoter(candidate)
 		for i, g := range c.finding.Groups {
-			isOpposed = isOpposed || (i != right && len(without(g.Members, c.convicted)) > 0 && !isDisproved(i, right))
+			isOpposed = isOpposed || (i != right && c.canOppose(g, candidate) && !isDisproved(i, right))
 		}
 		switch {
 		case isOpposed:
@@ -112,12 +112,21 @@ func (c trial) findUnopposed(isDisproved func(i, right int) bool) int {
 	return found
 }
 
+// canOppose reports whether g's word counts against candidate. A learner's doesn't count against a majority.
+func (c trial) canOppose(g, candidate divergence.Group) bool {
+	hasLearner := len(without(without(g.Members, c.convicted), c.voters)) > 0
+	return c.hasTrustedVoter(g) || (hasLearner && !quorum.HasMajority(candidate.Members, c.voters))
+}
+
 func (c trial) hasTrustedVoter(g divergence.Group) bool {
 	return quorum.CountVoters(g.Members, c.trusted) > 0
 }
 
 // isMarked reports whether group i, compared with the group right, has what a member was convicted for.
 func (c trial) isMarked(i, right int) bool {
+	if c.finding.Groups[i].Side != 0 {
+		return false // members on one side need not have the same revision
+	}
 	return slices.ContainsFunc(marksOf(c.finding, i, right), func(m Mark) bool { return slices.Contains(c.Marks, m) })
 }
 

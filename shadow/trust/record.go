@@ -75,6 +75,17 @@ func (r Record) Cleared(f *divergence.Finding) Record {
 	return r
 }
 
+// RevisionSuspects returns the members that r remembers for their revision.
+func (r Record) RevisionSuspects() []quorum.MemberID {
+	ids := r.Outnumbered
+	for _, mark := range r.Marks {
+		if slices.Contains(r.Avoided, mark.Member) {
+			ids = union(ids, []quorum.MemberID{mark.Member})
+		}
+	}
+	return ids
+}
+
 // Restricted returns r without the members that have left the cluster.
 func (r Record) Restricted(members []quorum.MemberID) Record {
 	for _, ids := range []*[]quorum.MemberID{&r.Divergent, &r.Avoided, &r.Disproved, &r.Outnumbered} {

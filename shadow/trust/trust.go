@@ -82,8 +82,11 @@ type Verdict struct {
 	// Outnumbered lists the members whose revision a majority of all voters has contradicted, whatever the
 	// standing of those voters.
 	Outnumbered []quorum.MemberID
-	// Survivors lists the voters that have not been convicted, if they are no majority. No repair can keep
-	// their data, because a repair keeps a majority.
+	// Avoided lists the members that get no clients: the convicted ones, and the outnumbered ones if another
+	// voter can serve instead.
+	Avoided []quorum.MemberID
+	// Survivors lists the voters that have not been convicted, if copies of the damage have left them no majority.
+	// No repair can keep their data, because a repair keeps a majority.
 	Survivors []quorum.MemberID
 }
 
@@ -128,8 +131,12 @@ func Decide(in Input) Verdict {
 	}
 	assign(convicted, Convicted)
 
-	if others := without(in.Voters, convicted); !quorum.HasMajority(others, in.Voters) && len(convicted) > 0 {
-		v.Survivors = others
+	trusted := without(in.Voters, convicted)
+	if v.Avoided = convicted; len(without(trusted, v.Outnumbered)) > 0 {
+		v.Avoided = union(convicted, v.Outnumbered)
+	}
+	if !quorum.HasMajority(trusted, in.Voters) && len(convicted) > 0 && len(in.Record.Disproved) > 0 {
+		v.Survivors = trusted
 	}
 	return v
 }
