@@ -57,7 +57,7 @@ func (c incidentMetricsCollector) Collect(out chan<- prometheus.Metric) {
 	}
 
 	gauge(incidentOpenDesc, oneIf(r.Incident != nil))
-	gauge(noMajorityDesc, oneIf(r.HasNotice(report.CodeNoMajority)))
+	gauge(noMajorityDesc, oneIf(r.HasNotice(report.CodeNoMajority, report.CodeMajorityIsCopy)))
 	for _, m := range r.Members {
 		// Escape the member's name, because it comes from etcd and ends up in the
 		// text of alerts. Escaping also makes it valid UTF-8, which a label value

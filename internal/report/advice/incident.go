@@ -20,10 +20,16 @@ func (a advisor) incidentSteps() []report.Step {
 
 	var steps []report.Step
 	switch {
+	case len(survivors) > 0 && len(a.report.Differences) == 0:
+		// The cluster may have been restored, or the damaged key overwritten.
+		steps = []report.Step{{Text: fmt.Sprintf("Do not repair or remove %s. Wait until the members have been "+
+			"compared again.", survivors)}}
 	case len(survivors) > 0:
 		steps = a.survivorSteps(survivors)
 	case len(stopped) > 0:
 		steps = append(a.stoppedSuspectSteps(stopped), a.moveClientsSteps(faulty)...)
+	case len(faulty) > 0 && len(a.members(isConflicting)) > 0:
+		steps = a.secondFaultSteps(faulty)
 	case len(a.report.Differences) == 0 && len(faulty) == 0:
 		return slices.Concat(a.remedySteps(report.CodeLoginFailed, report.CodeComparisonsPaused), a.cacheSteps(),
 			[]report.Step{a.closingIncidentStep()})
@@ -40,7 +46,6 @@ func (a advisor) incidentSteps() []report.Step {
 
 // survivorSteps keep the data of members that are right, but are no majority.
 func (a advisor) survivorSteps(survivors memberList) []report.Step {
-	dir := "incident-" + a.report.Incident.ID
 	source := append(survivors.except(a.isUnreachable), survivors...)[0]
 
 	discard := report.Step{
@@ -56,16 +61,34 @@ func (a advisor) survivorSteps(survivors memberList) []report.Step {
 		Action: report.ActionStopClients,
 		Text: fmt.Sprintf(`%sDo not repair or remove %s, even if "parallax check" advises it. Only a restore can `+
 			"keep that data, so stop all clients.", leaveAlone, survivors),
-	}, {
-		Action:  report.ActionSave,
-		Text:    "Save every member's data, and ignore the steps that this check prints.",
-		Command: a.install.RootCheck + " --save=" + escape.ShellWord(dir),
-	}, {
-		Action:  report.ActionCheck,
-		Text:    fmt.Sprintf("Print the steps that restore the cluster from the data of %s, and follow them.", source.DisplayName()),
-		Command: a.restoreCommandsFor(savedPath(dir, source)),
+	}, a.saveIncidentStep(), {
+		Action: report.ActionCheck,
+		Text: fmt.Sprintf("Print the steps that restore the cluster from the data of %s, and follow them.",
+			source.DisplayName()),
+		Command: a.restoreCommandsFor(savedPath(a.incidentDir(), source)),
 	}, discard}
 }
+
+// secondFaultSteps handles a tie among the members that remain after a conviction. A check would let the convicted
+// members break it.
+func (a advisor) secondFaultSteps(faulty memberList) []report.Step {
+	return []report.Step{{
+		Text: fmt.Sprintf(`%sDo not repair or remove any member yet, even if "parallax check" advises it. It would `+
+			"count the data of %s, which another member may have copied.", leaveAlone, faulty),
+	}, a.saveIncidentStep(), {
+		Action: report.ActionDecide, Text: "Decide which data is right.", Command: runbook("sides"),
+	}}
+}
+
+func (a advisor) saveIncidentStep() report.Step {
+	return report.Step{
+		Action:  report.ActionSave,
+		Text:    "Save every member's data, and ignore the steps that this check prints.",
+		Command: a.install.RootCheck + " --save=" + escape.ShellWord(a.incidentDir()),
+	}
+}
+
+func (a advisor) incidentDir() string { return "incident-" + a.report.Incident.ID }
 
 // stoppedSuspectSteps handles suspects that do not respond. Starting one could spread its damage.
 func (a advisor) stoppedSuspectSteps(stopped memberList) []report.Step {

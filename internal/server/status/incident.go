@@ -84,7 +84,7 @@ func warnOfSurvivors(r *report.Report, s incident.Snapshot, names Namer) {
 
 	i := slices.IndexFunc(s.Findings, isMajorityCopy)
 	switch {
-	case len(s.Verdict.Survivors) > 0:
+	case len(s.Verdict.Survivors) > 0 && len(s.Verdict.Members(trust.Convicted)) > 1:
 		warn("Every voter but %s has diverged.", s.Verdict.Survivors)
 	case i >= 0:
 		warn("The record on which the members agreed earlier is now only on %s.", s.Findings[i].Remembered)
