@@ -163,7 +163,10 @@ func TestReadBack_ConfirmsNothingThatMemberHasNotWritten(t *testing.T) {
 		header := f.invoke(f.m1, putKey("a")).resp.(*pb.PutResponse).Header
 		for _, e := range []exchange{
 			{putMethod, putKey("k1").req, &pb.PutResponse{Header: header}},
-			{pb.KV_DeleteRange_FullMethodName, deleteKeys("k3", "").req, &pb.DeleteRangeResponse{Header: header, Deleted: 1}},
+			{
+				pb.KV_DeleteRange_FullMethodName, deleteKeys("k3", "").req,
+				&pb.DeleteRangeResponse{Header: header, Deleted: 1},
+			},
 		} {
 			assert.NotContains(f.t, []string{protected, withheld}, f.relay(e))
 		}

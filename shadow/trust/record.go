@@ -60,7 +60,8 @@ func (r Record) convicted(voters []quorum.MemberID) []quorum.MemberID {
 // be cleared by its own copy. They must also number at least two, because a sole voter is a majority without
 // being compared with anyone.
 func (r Record) Clears(voters, agreeing, suspects []quorum.MemberID) bool {
-	hasMajorities := quorum.HasMajority(agreeing, voters) && quorum.HasMajority(agreeing, without(voters, r.convicted(voters)))
+	trusted := without(voters, r.convicted(voters))
+	hasMajorities := quorum.HasMajority(agreeing, voters) && quorum.HasMajority(agreeing, trusted)
 	return len(agreeing) > 1 && hasMajorities && len(without(suspects, agreeing)) == 0
 }
 
@@ -123,7 +124,8 @@ func fingerprint(s divergence.State) string {
 	if s.KV == nil {
 		return ""
 	}
-	return fmt.Sprintf("%d/%d/%d/%x/%x", s.KV.CreateRevision, s.KV.ModRevision, s.KV.Version, s.KV.Lease, s.Digest.Hash[:4])
+	kv := s.KV
+	return fmt.Sprintf("%d/%d/%d/%x/%x", kv.CreateRevision, kv.ModRevision, kv.Version, kv.Lease, s.Digest.Hash[:4])
 }
 
 // withMarks returns r with more marks. A member has only one mark about its revision.

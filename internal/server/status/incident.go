@@ -62,7 +62,9 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 }
 
 var statusByStanding = map[trust.Standing]report.MemberStatus{
-	trust.Tied: report.MemberConflicting, trust.Divergent: report.MemberDivergent, trust.Convicted: report.MemberDivergent,
+	trust.Tied:      report.MemberConflicting,
+	trust.Divergent: report.MemberDivergent,
+	trust.Convicted: report.MemberDivergent,
 }
 
 // addStandings sets the status of each member that is not trusted.
@@ -90,7 +92,8 @@ func warnOfSurvivors(r *report.Report, s incident.Snapshot, names Namer) {
 		warn("The record on which the members agreed earlier is now only on %s.", s.Findings[i].Remembered)
 
 		// This counts as a tie, but a majority does agree.
-		r.Warnings = slices.DeleteFunc(r.Warnings, func(n report.Notice) bool { return n.Code == report.CodeNoMajority })
+		saysNoMajority := func(n report.Notice) bool { return n.Code == report.CodeNoMajority }
+		r.Warnings = slices.DeleteFunc(r.Warnings, saysNoMajority)
 	}
 }
 
