@@ -258,7 +258,8 @@ func TestBuild_CountsStoppedSuspectAsMissing(t *testing.T) {
 	r := Build(f.InstanceState)
 	assert.Equal(t, report.SafetyNotServed, r.Monitoring.Clients.Safety)
 	assert.NotContains(t, r.Monitoring.Clients.Summary, "wrong data and lose")
-	assert.Contains(t, string(report.JSONLine(r)), "only 1 of 3 members is present")
+	assert.Contains(t, string(report.JSONLine(r)), "1 of 3 voting members responded")
+	assert.False(t, r.HasNotice(report.CodeNoSpareVoter), "a second count could contradict the first")
 }
 
 func TestBuild_WarnsThatNextSkippedWriteStopsClients(t *testing.T) {
