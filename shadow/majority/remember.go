@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
@@ -99,7 +100,35 @@ func (t tally) isUnanimous(ids []quorum.MemberID) bool {
 // EndScan is called after the last page of a scan. See [checksum.Table.EndScan].
 func (w *Watcher) EndScan(startedAt time.Time, isComplete bool) {
 	w.checksums.EndScan(startedAt, isComplete)
+	if isComplete {
+		w.update(func(next *watchState) { next.lineage.scannedAt = startedAt })
+	}
 }
+
+// A lineage says whether the checksums can describe a lost history. A restore restarts every member, and is not
+// noticed as a rollback if the cluster soon regains its old revision.
+type lineage struct {
+	// conns holds the voters' live connections at the last tick.
+	conns []*cluster.Conn
+	// brokenAt is when all of them last ended together, and scannedAt is the start of the last complete scan.
+	brokenAt, scannedAt time.Time
+}
+
+// next returns l after a tick.
+func (l lineage) next(view *cluster.View, now time.Time) lineage {
+	if len(l.conns) > 0 && !slices.ContainsFunc(l.conns, (*cluster.Conn).Alive) {
+		l.brokenAt = now
+	}
+	l.conns = nil
+	for _, m := range view.Members {
+		if conn := m.Conn(); !m.IsLearner && conn.Alive() {
+			l.conns = append(l.conns, conn)
+		}
+	}
+	return l
+}
+
+func (l lineage) isInDoubt() bool { return l.brokenAt.After(l.scannedAt) }
 
 // ClearChecksums drops all checksums, because the cluster has another history now.
 func (w *Watcher) ClearChecksums() {

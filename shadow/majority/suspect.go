@@ -104,7 +104,11 @@ func (r *recordWait) startSuspectJobs(s *watchState, member *cluster.Member) {
 		}
 
 		d := r.watcher.doubts.see(doubtID{member.ID, idOf(c.Claim)}, time.Now(), nil)
-		if until := d.firstSeenAt.Add(maxSuspicionTime); d.hasBrokenRead && lacksSpareVoter {
+		until := d.firstSeenAt.Add(maxSuspicionTime)
+		if s.lineage.isInDoubt() && !d.hasBrokenRead {
+			until = time.Time{} // only a peer that has another record can withhold this one
+		}
+		if d.hasBrokenRead && lacksSpareVoter {
 			r.final.extendSuspicion(until)
 		} else {
 			toRead = append(toRead, c)

@@ -196,8 +196,8 @@ var checksumMutants = []mutant{
 	{
 		name:     "a suspect key is not read after a broken read",
 		file:     "shadow/majority/suspect.go",
-		original: `; d.hasBrokenRead &&`,
-		mutated:  `; !MUTATED && d.hasBrokenRead &&`,
+		original: `if d.hasBrokenRead &&`,
+		mutated:  `if !MUTATED && d.hasBrokenRead &&`,
 		pkg:      majorityPkg,
 		test:     "TestChecksums_ReadNoKeyAgainThatHasCrashedLastPeer",
 		message:  "--- FAIL",
