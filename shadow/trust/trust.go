@@ -110,6 +110,8 @@ func Decide(in Input) Verdict {
 	var tied []quorum.MemberID
 	for _, f := range in.Findings {
 		switch {
+		case len(without(f.Members(), convicted)) == 0:
+			// Only convicted members were compared, and they have no vote with which to tie.
 		case len(f.Divergent) == 0:
 			tied = append(tied, f.Members()...)
 			v.Tie = max(v.Tie, in.tieOf(f))
