@@ -257,7 +257,7 @@ func (m *model) observe(p *proxy, c cluster) outcome {
 	s := proxyState{verdict: process.verdict(), memory: p.after(c, p.convicted, p.setup.hasChecksums), setup: p.setup}
 	o := outcome{broken: cmp.Or(checkChange(p.verdict, s.verdict, c, s.memory), checkVerdict(s.verdict, c, s.memory))}
 	s.memory = s.withConvicted(c, s.convicted&^p.convicted)
-	if isRepairing := c.voters.size()%2 == 0; m.isLastEvent && !isRepairing {
+	if m.isLastEvent && !c.isInRepair() {
 		o.proxy = &proxy{proxyState: s}
 	} else {
 		if s.setup.saved = process.save(); s.isOpen {

@@ -195,15 +195,15 @@ func appendIDs(text []byte, ids []quorum.MemberID) []byte {
 
 // A verdict is a [trust.Verdict] in the terms of a cluster.
 type verdict struct {
-	isOpen                                  bool
-	tie                                     trust.Tie
-	convicted, tied, outnumbered, survivors set
+	isOpen                                           bool
+	tie                                              trust.Tie
+	convicted, tied, outnumbered, avoided, survivors set
 }
 
 func (p *process) verdict() verdict {
 	s, c := p.Snapshot(), p.cluster
 	return verdict{
-		isOpen: s.IsOpen(), tie: s.Verdict.Tie,
+		isOpen: s.IsOpen(), tie: s.Verdict.Tie, avoided: c.setOf(s.Verdict.Avoided),
 		convicted: c.setOf(s.Verdict.Members(trust.Convicted)), tied: c.setOf(s.Verdict.Members(trust.Tied)),
 		outnumbered: c.setOf(s.Verdict.Outnumbered), survivors: c.setOf(s.Verdict.Survivors),
 	}
@@ -215,7 +215,7 @@ func (v verdict) serving(c cluster) (serving set) {
 	if !c.hasQuorum() {
 		return 0
 	}
-	for i := range (c.up &^ v.convicted).all {
+	for i := range (c.up &^ v.avoided).all {
 		dissenters := c.up &^ c.like(i, revision)
 		isDisputed := !dissenters.within(v.convicted) || c.isMajority(dissenters) ||
 			v.tie == trust.TieOverRevisions || v.outnumbered.has(i)

@@ -21,6 +21,7 @@ const (
 	spotlessIsTrusted  rule = "a proxy that saw the first verdict convicts no member that has never had damage"
 	tieNeedsTwoVotes   rule = "a tie needs two members with a vote that differ"
 	differenceIsTie    rule = "members with a vote that differ are tied"
+	clientsAreMoved    rule = "clients leave convicted members, and outnumbered ones if another member has a vote"
 	survivorsAreNamed  rule = "the members with a vote are survivors if they are no majority"
 	survivorServes     rule = "a member that differs only from convicted members serves, unless they outnumber it"
 	outnumberedIsMute  rule = "a member does not serve once a majority has made other changes"
@@ -157,12 +158,25 @@ func checkChange(before, after verdict, c cluster, m memory) rule {
 	return ""
 }
 
+func areSurvivorsRight(v verdict, c cluster) bool {
+	withVote := c.voters &^ v.convicted
+	if c.isMajority(withVote) {
+		return v.survivors == 0
+	}
+	// A removal can leave half of the voters convicted, without any copy among them.
+	return v.survivors == withVote || (v.survivors == 0 && c.isInRepair())
+}
+
 // checkVerdict returns a rule that a proxy's verdict on c breaks.
 func checkVerdict(v verdict, c cluster, m memory) rule {
 	if !c.hasQuorum() {
 		return ""
 	}
 	withVote, serving := c.voters&^v.convicted, v.serving(c)
+	wantAvoided := v.convicted
+	if !withVote.within(v.outnumbered) {
+		wantAvoided |= v.outnumbered
+	}
 	mayBeTied := false
 	for i := range withVote.all {
 		mayBeTied = mayBeTied || m.differs[i]&withVote != 0
@@ -170,8 +184,10 @@ func checkVerdict(v verdict, c cluster, m memory) rule {
 	switch {
 	case !mayBeTied && (v.tie != trust.NoTie || v.tied != 0):
 		return tieNeedsTwoVotes
-	case c.isMajority(withVote) && v.survivors != 0, !c.isMajority(withVote) && v.survivors != withVote:
+	case !areSurvivorsRight(v, c):
 		return survivorsAreNamed
+	case v.avoided != wantAvoided:
+		return clientsAreMoved
 	case serving&m.outnumbered != 0:
 		return outnumberedIsMute
 	}

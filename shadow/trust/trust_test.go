@@ -96,6 +96,33 @@ func TestJudge_IgnoresChecksumThatOnlyConvictedMemberPasses(t *testing.T) {
 	require.Equal(t, ids{1}, f.Divergent)
 }
 
+func TestJudge_TakesNoCopyByInexactRevisions(t *testing.T) {
+	behind, inexact := finding(divergence.RuleRevision, ids{2, 3}, ids{1}), finding(divergence.RuleRevision, ids{2}, ids{1, 3})
+	inexact.Groups[0].State = divergence.State{Side: divergence.Ahead}
+	inexact.Groups[1].State = divergence.State{Side: divergence.Behind}
+	require.Equal(t, ids{1}, judge(behind, inexact).Avoided)
+}
+
+func TestJudge_LearnerOpposesOnlyMinority(t *testing.T) {
+	const learner = 4
+	r := trust.Record{Avoided: ids{1}}
+	_, f := trust.Judge(r, three, finding(divergence.RuleKey, ids{1, 2}, ids{learner}))
+	require.Equal(t, ids{learner}, f.Divergent)
+	_, f = trust.Judge(r, three, finding(divergence.RuleKey, ids{2}, ids{learner}))
+	require.Empty(t, f.Divergent)
+}
+
+func TestRevisionSuspects_OmitsRemovedMembers(t *testing.T) {
+	r := judge(finding(divergence.RuleRevision, ids{2, 3}, ids{1}), finding(divergence.RuleRevision, ids{2}, ids{1, 3}))
+	require.Equal(t, three, r.RevisionSuspects())
+	require.Equal(t, ids{2, 3}, r.Restricted(ids{2, 3}).RevisionSuspects())
+}
+
+func TestDecide_NamesNoSurvivorsWithoutCopies(t *testing.T) {
+	r := judge(finding(divergence.RuleKey, ids{2, 3}, ids{1}))
+	require.Empty(t, trust.Decide(trust.Input{Record: r, Voters: ids{1, 2}}).Survivors)
+}
+
 func TestJudge_BoundsMarks(t *testing.T) {
 	var findings []divergence.Finding
 	for i := range 1000 {

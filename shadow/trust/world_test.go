@@ -92,6 +92,9 @@ type cluster struct {
 func (c cluster) isMajority(s set) bool { return 2*(s&c.voters).size() > c.voters.size() }
 func (c cluster) hasQuorum() bool       { return c.isMajority(c.up) }
 
+// isInRepair reports whether a member has been removed, and its replacement not yet added.
+func (c cluster) isInRepair() bool { return c.voters.size()%2 == 0 }
+
 // like returns the running members that agree with member i on a subject.
 func (c cluster) like(i int, on subject) (s set) {
 	for j := range c.up.all {
