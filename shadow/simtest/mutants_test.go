@@ -717,7 +717,7 @@ func TestMutants(t *testing.T) {
 	t.Parallel()
 	overlay, binaries := writeOverlay(t, mutateSources(t)), map[string]string{}
 	hasPassed := map[string]bool{}
-	for _, m := range slices.Concat(mutants, checksumMutants, adviceMutants()) {
+	for _, m := range slices.Concat(mutants, checksumMutants, trustMutants, adviceMutants()) {
 		if binaries[m.pkg] == "" {
 			binaries[m.pkg] = buildTests(t, m.dir(), overlay)
 		}
@@ -772,7 +772,7 @@ var activeMutant = os.Getenv("MUTANT")
 // environment variable MUTANT activates one by name.
 func mutateSources(t *testing.T) map[string]string {
 	sources := map[string]string{}
-	for _, m := range slices.Concat(mutants, checksumMutants, adviceMutants()) {
+	for _, m := range slices.Concat(mutants, checksumMutants, trustMutants, adviceMutants()) {
 		path := filepath.Join("../..", m.file)
 		if sources[path] == "" {
 			source, err := os.ReadFile(path)

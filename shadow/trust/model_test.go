@@ -35,7 +35,7 @@ var scopes = []scope{
 // Orders that lead to the same state are continued only once, and so are orders that differ only in the names of
 // members. After each event, each proxy compares all running members before the next event happens.
 //
-// Each event multiplies the time by about six. So the rarer faults get only three events, and -short drops one
+// Each event multiplies the time, so the rarer faults get only three events, and -short drops one
 // event for five voters. Pass -extra-events=2 to give all faults five.
 func TestModel(t *testing.T) {
 	for _, s := range scopes {
@@ -143,7 +143,7 @@ func (m *model) explore(numVoters int) {
 			m.expand(n)
 		}
 	}
-	m.t.Logf("checked %d orders of up to %d events, with %d states of a proxy", m.numOrders, m.numEvents, len(m.proxies))
+	m.t.Logf("checked %d orders of up to %d events (%d proxy states)", m.numOrders, m.numEvents, len(m.proxies))
 	m.t.Logf("%d orders remove the last vote, and %d let two proxies serve two histories", m.numCutShort, m.numSplit)
 }
 

@@ -112,7 +112,7 @@ func (p *process) observe(c cluster) {
 	}
 }
 
-// clone returns a process that goes on independently. Replaying its past instead takes five times as long.
+// clone returns a process that goes on independently. Replaying its past instead would repeat every comparison.
 func (p *process) clone() *process {
 	tracker := p.Tracker
 	unshare(reflect.ValueOf(&tracker).Elem(), map[unsafe.Pointer]reflect.Value{})

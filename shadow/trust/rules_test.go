@@ -224,20 +224,25 @@ func checkWitness(v verdict, w world, first store) rule {
 			healthy |= only(i)
 		}
 	}
-	// A revision is only high or low next to another, so a copy that has no wrong record is recognized only beside m1.
-	isRecognizable := first[firstKey] != intact || (copies.has(0) && w.ids[0] == 1)
 	// With a third kind of member, it is open whom the copies are to be compared with.
 	isOnlyFault := (w.up &^ v.convicted).within(copies | healthy)
-	if w.hasQuorum() && isRecognizable && isOnlyFault && !healthy.within(v.convicted) && !copies.within(v.convicted) {
+	hasHealthyVoter := !healthy.within(v.convicted)
+	if w.hasQuorum() && isRecognizable(w, first) && isOnlyFault && hasHealthyVoter && !copies.within(v.convicted) {
 		return copyIsDrained
 	}
 	return ""
 }
 
+// isRecognizable reports whether a copy of the first fault can be told from a healthy member. A revision is only
+// high or low next to another, so a copy that has no wrong record is recognized only beside m1.
+func isRecognizable(w world, first store) bool {
+	return first[firstKey] != intact || (w.up.has(0) && w.ids[0] == 1 && w.stores[0] == first)
+}
+
 // isDecidable reports whether a proxy that saw m1's conviction can still tell which members are healthy.
 func isDecidable(v verdict, w world, first store) bool {
 	// Once a healthy member is in a true tie, a snapshot from its opponent makes a majority against it.
-	if v.tied&w.spotless != 0 {
+	if v.tied&w.spotless != 0 && (w.hasSecondFault || !isRecognizable(w, first)) {
 		return false
 	}
 	// Revisions are only relative. If m1 has been healed and another member is ahead, m1 is still behind, and the

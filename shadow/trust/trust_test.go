@@ -53,12 +53,14 @@ func TestJudge_NotesThatDamageMayBeShared(t *testing.T) {
 }
 
 func TestJudge_TakesNoCopyOnTheOtherSide(t *testing.T) {
-	behind, ahead := finding(divergence.RuleRevision, ids{2, 3}, ids{1}), finding(divergence.RuleRevision, ids{1, 3}, ids{2})
+	behind := finding(divergence.RuleRevision, ids{2, 3}, ids{1})
+	ahead := finding(divergence.RuleRevision, ids{1, 3}, ids{2})
 	require.Equal(t, ids{1}, judge(behind, ahead).Avoided)
 }
 
 func TestJudge_KeepsOnlyLatestSideOfMember(t *testing.T) {
-	behind, ahead := finding(divergence.RuleRevision, ids{2, 3}, ids{1}), finding(divergence.RuleRevision, ids{1}, ids{2, 3})
+	behind := finding(divergence.RuleRevision, ids{2, 3}, ids{1})
+	ahead := finding(divergence.RuleRevision, ids{1}, ids{2, 3})
 	require.Equal(t, ids{1}, judge(behind, ahead, finding(divergence.RuleRevision, ids{2}, ids{1, 3})).Avoided)
 }
 
@@ -97,7 +99,8 @@ func TestJudge_IgnoresChecksumThatOnlyConvictedMemberPasses(t *testing.T) {
 }
 
 func TestJudge_TakesNoCopyByInexactRevisions(t *testing.T) {
-	behind, inexact := finding(divergence.RuleRevision, ids{2, 3}, ids{1}), finding(divergence.RuleRevision, ids{2}, ids{1, 3})
+	behind := finding(divergence.RuleRevision, ids{2, 3}, ids{1})
+	inexact := finding(divergence.RuleRevision, ids{2}, ids{1, 3})
 	inexact.Groups[0].State = divergence.State{Side: divergence.Ahead}
 	inexact.Groups[1].State = divergence.State{Side: divergence.Behind}
 	require.Equal(t, ids{1}, judge(behind, inexact).Avoided)
@@ -121,6 +124,30 @@ func TestRevisionSuspects_OmitsRemovedMembers(t *testing.T) {
 func TestDecide_NamesNoSurvivorsWithoutCopies(t *testing.T) {
 	r := judge(finding(divergence.RuleKey, ids{2, 3}, ids{1}))
 	require.Empty(t, trust.Decide(trust.Input{Record: r, Voters: ids{1, 2}}).Survivors)
+}
+
+func TestJudge_ConvictsCopyThatLacksSameRecord(t *testing.T) {
+	lost, copied := finding(divergence.RuleKey, ids{2, 3}, ids{1}), finding(divergence.RuleKey, ids{2}, ids{1, 3})
+	lost.Groups[1].State, copied.Groups[1].State = divergence.State{}, divergence.State{}
+	require.Equal(t, ids{1, 3}, judge(lost, copied).Avoided)
+}
+
+func TestJudge_ConvictedMemberDisprovesNobody(t *testing.T) {
+	five := ids{1, 2, 3, 4, 5}
+	r, _ := trust.Judge(trust.Record{Avoided: ids{1}}, five, finding(divergence.RuleRevision, ids{3, 4, 5}, ids{2}))
+	r, _ = trust.Judge(r, five, finding(divergence.RuleRevision, ids{1}, ids{2, 3}))
+	require.Equal(t, ids{1, 2}, r.Avoided)
+}
+
+func TestReplaces_MajorityEndsTieWithStoppedMember(t *testing.T) {
+	five, tie := ids{1, 2, 3, 4, 5}, finding(divergence.RuleLease, ids{1, 2}, ids{3})
+	_, verdict := trust.Judge(trust.Record{}, five, finding(divergence.RuleLease, ids{1, 4, 5}, ids{3}))
+	require.True(t, trust.Replaces(&verdict, &tie, five))
+}
+
+func TestJudge_BlamesNobodyWhileVotersAreUnknown(t *testing.T) {
+	_, f := trust.Judge(trust.Record{Avoided: ids{1}}, nil, finding(divergence.RuleKey, ids{2}, ids{1}))
+	require.Empty(t, f.Divergent)
 }
 
 func TestJudge_BoundsMarks(t *testing.T) {

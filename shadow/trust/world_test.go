@@ -134,7 +134,8 @@ func (c cluster) compare(on subject) divergence.Finding {
 	for i := range c.up.all {
 		if !grouped.has(i) {
 			grouped |= c.like(i, on)
-			groups = append(groups, divergence.Group{Members: c.idsOf(c.like(i, on)), State: stateOf(on, c.stores[i][on])})
+			state := stateOf(on, c.stores[i][on])
+			groups = append(groups, divergence.Group{Members: c.idsOf(c.like(i, on)), State: state})
 		}
 	}
 	if on == revision {
