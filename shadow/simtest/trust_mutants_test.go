@@ -65,6 +65,8 @@ var trustMutants = []mutant{
 		`basis == byDisproof {`, `!MUTATED && basis == byDisproof {`),
 	trustMutant("a conviction outlasts later findings", "judge.go", trustModel,
 		`union(r.Avoided, blamed)`, `union(map[bool][]quorum.MemberID{false: r.Avoided}[MUTATED], blamed)`),
+	trustMutant("a healed member loses the mark of its revision", "judge.go", "TestStories",
+		`basis == byMajority {`, `!MUTATED && basis == byMajority {`),
 	trustMutant("the right group gets no mark", "judge.go", trustModel,
 		`if i != right {`, `if (MUTATED || i != right) {`),
 	trustMutant("a majority with other changes outnumbers a member", "judge.go", trustModel,

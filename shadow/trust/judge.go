@@ -39,6 +39,12 @@ func Judge(r Record, voters []quorum.MemberID, f divergence.Finding) (Record, di
 		r.Disproved = union(r.Disproved, without(blamed, r.Avoided))
 	}
 	r.Avoided = union(r.Avoided, blamed)
+	if f.Rule == divergence.RuleRevision && basis == byMajority {
+		// A snapshot can heal one convicted member while another still differs. Having the healed member's revision
+		// must not make anyone a copy.
+		isHealed := func(m Mark) bool { return slices.Contains(f.Groups[right].Members, m.Member) }
+		r.Marks = slices.DeleteFunc(slices.Clone(r.Marks), isHealed)
+	}
 	for i := range f.Groups {
 		if i != right {
 			r = r.withMarks(marksOf(f, i, right))

@@ -36,7 +36,10 @@ var scopes = []scope{
 // members. After each event, each proxy compares all running members before the next event happens.
 //
 // Each event multiplies the time, so the rarer faults get only three events, and -short drops one
-// event for five voters. Pass -extra-events=2 to give all faults five.
+// event for five voters. The flag -extra-events goes further.
+//
+// With five voters, a fourth event among the rarer faults finds a known gap: an old tie over revisions is judged
+// again with the mark that one of its members has earned since, which convicts a healthy member.
 func TestModel(t *testing.T) {
 	for _, s := range scopes {
 		for _, numVoters := range []int{3, 5} {

@@ -21,6 +21,7 @@ func parseCluster(t *testing.T, picture string) cluster {
 		"corrupt2": sameKeyCorrupt.apply(store{}),
 		"skipped":  skippedWrite.apply(store{}),
 		"skipped2": otherSkip.apply(store{}),
+		"ahead":    loneWrite.apply(store{}),
 		"both":     otherSkip.apply(corruptValue.apply(store{})),
 	}
 	var c cluster
@@ -98,6 +99,11 @@ func TestStories(t *testing.T) {
 			name:  "copies that are a majority of their own convict nobody",
 			steps: []string{"corrupt ok ok ok ok", "corrupt corrupt corrupt corrupt ok"},
 			want:  ending{convicted: ids{1, 2, 3, 4}, survivors: ids{5}, serving: ids{5}},
+		},
+		{
+			name:  "the revision of a healed member makes nobody a copy",
+			steps: []string{"skipped skipped ok ok ok", "skipped ok ok ok ok", "skipped ok ahead ok ok"},
+			want:  ending{convicted: ids{1, 2}, tied: ids{3, 4, 5}, tie: trust.TieOverRevisions, serving: ids{4, 5}},
 		},
 		{
 			name:  "a difference while a member is down is a true tie",
