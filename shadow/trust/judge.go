@@ -12,9 +12,20 @@ import (
 // Judge returns f with its divergent members, and r with any new convictions. f must hold digests instead of
 // values. voters is empty if the voters are unknown, in which case f is a tie.
 //
-// A new conviction can break an earlier tie, so the caller must then judge its ties again.
+// A new conviction can break an earlier tie, so the caller must then pass its ties to [Rejudge].
 func Judge(r Record, voters []quorum.MemberID, f divergence.Finding) (Record, divergence.Finding) {
-	c := trial{Record: r, finding: f, voters: voters, convicted: r.convicted(voters)}
+	return trial{Record: r, finding: f, voters: voters}.judge()
+}
+
+// Rejudge is like [Judge], for an earlier finding. A member's revision may have changed since, so the marks of
+// revisions don't apply.
+func Rejudge(r Record, voters []quorum.MemberID, f divergence.Finding) (Record, divergence.Finding) {
+	return trial{Record: r, finding: f, voters: voters, isOutdated: f.Rule == divergence.RuleRevision}.judge()
+}
+
+func (c trial) judge() (Record, divergence.Finding) {
+	r, f, voters := c.Record, c.finding, c.voters
+	c.convicted = r.convicted(voters)
 	c.trusted = without(voters, c.convicted)
 	right, basis := c.findRightGroup()
 
@@ -69,6 +80,7 @@ type trial struct {
 	Record
 	finding                    divergence.Finding
 	voters, convicted, trusted []quorum.MemberID
+	isOutdated                 bool // the marks may be newer than the finding
 }
 
 // findRightGroup returns the index of the group that is right, or -1 in a tie.
@@ -133,7 +145,8 @@ func (c trial) isMarked(i, right int) bool {
 	if c.finding.Groups[i].Side != 0 {
 		return false // members on one side need not have the same revision
 	}
-	return slices.ContainsFunc(marksOf(c.finding, i, right), func(m Mark) bool { return slices.Contains(c.Marks, m) })
+	return !c.isOutdated &&
+		slices.ContainsFunc(marksOf(c.finding, i, right), func(m Mark) bool { return slices.Contains(c.Marks, m) })
 }
 
 // outnumbered updates the list of outnumbered members with a finding about revisions. A member stays listed
