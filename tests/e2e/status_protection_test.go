@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -73,9 +74,9 @@ func missesSkippedKey(t *testing.T, client *clientv3.Client) bool {
 	return resp.Count == 0
 }
 
-// TestStatus_ReportsLostMajority sends the transaction of etcd issue 18667 directly to
+// TestStatus_KeepsDrainAfterMajorityIsLost sends the transaction of etcd issue 18667 directly to
 // two members. The second is the member to which the drain has moved a client.
-func TestStatus_ReportsLostMajority(t *testing.T) {
+func TestStatus_KeepsDrainAfterMajorityIsLost(t *testing.T) {
 	t.Parallel()
 	for name, secondKey := range map[string]string{"same key": skippedKey, "other key": "/second"} {
 		for _, hasLoad := range []bool{false, true} {
@@ -107,22 +108,24 @@ func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
 	})
 	require.NoError(t, fault.ReproduceIssue18667(t.Context(), c.Members[second].Client(), "/read", secondKey, "v"))
 
-	facts := []string{string(report.CodeNoMajority)}
-	for _, m := range c.Members {
-		facts = append(facts, m.Name+" conflicting")
+	// The two members now make the same changes, so the third is right but must not serve.
+	waitForStatusText(t, p, `Clients: NOT SERVED`)
+	waitForMonitorPolls(t, p) // later comparisons must not reverse the verdict
+	r := harness.StatusReport(t, p)
+	assert.Equal(t, report.SafetyNotServed, r.Monitoring.Clients.Safety)
+	assert.Equal(t, report.RoutingDrained, r.Member(first.HexID()).Routing)
+	for _, m := range c.OtherMembers(first) {
+		if m == c.Members[second] {
+			assert.NotEqual(t, report.MemberOK, r.Member(m.HexID()).Status, "the second member")
+		} else {
+			assert.NotEqual(t, report.MemberDivergent, r.Member(m.HexID()).Status, "the member that never differed")
+		}
 	}
-	waitForStatusText(t, p, `(?i)no majority agrees.*Clients: AT RISK`)
-	waitForLogLine(t, p, "ERROR", "lifted the drain of a divergent member")
-	waitForMonitorPolls(t, p) // later comparisons must not restore a majority
-	waitForStatus(t, p, facts...)
-	if got := harness.SumMetric(t, p, "parallax_divergence_without_majority"); got != 1 {
-		t.Errorf("the metric of the alert is %v, want 1", got)
-	}
-	// Clients really do reach it again. Status opens a new connection, and is not withheld as a read may be.
-	harness.Eventually(t, "a new connection to reach "+first.Name, func() bool {
-		status, err := client.Status(t.Context(), p.ClientURL)
-		return err == nil && status.Header.MemberId == first.ID
-	})
+
+	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	defer cancel()
+	_, err := client.Put(ctx, "/new", "v")
+	assert.Error(t, err, "a write was acknowledged")
 }
 
 // TestHistory_KeepsEarliestKeyAfterLeaseEnds ends a lease to which old keys are attached
