@@ -71,6 +71,8 @@ type voter struct {
 	isCorrupt, hasSkipped bool
 	// isConvicted is true once the proxy has had the evidence to convict the member.
 	isConvicted bool
+	// mayHaveSent is true if the member may have sent a raft snapshot.
+	mayHaveSent bool
 }
 
 func (v *voter) isDamaged() bool { return v.isCorrupt || v.hasSkipped }
@@ -170,8 +172,13 @@ func (w *world) fault(d damage, v *voter) event {
 
 func (w *world) snapshot(sender, receiver *voter) event {
 	return event{sender.Name + " sends a snapshot to " + receiver.Name, func() {
+		if sender.mayHaveSent {
+			// etcd keeps its whole log for 30 seconds after it has sent a snapshot, unless it restarts.
+			require.NoError(w.s.T, sender.Restart(w.s.Context()))
+		}
 		w.s.stop(receiver.Member)
 		w.s.sendSnapshot(sender.Member, receiver.Member)
+		sender.mayHaveSent = true
 		receiver.isCorrupt, receiver.hasSkipped = sender.isCorrupt, sender.hasSkipped
 		receiver.isConvicted = receiver.isConvicted || receiver.isDamaged()
 	}}
@@ -180,7 +187,9 @@ func (w *world) snapshot(sender, receiver *voter) event {
 // repair replaces v under a sound leader, as "parallax repair" does.
 func (w *world) repair(v *voter) event {
 	return event{v.Name + " is replaced", func() {
-		w.s.MakeLeader(w.voters[slices.IndexFunc(w.voters, (*voter).isSound)].Member)
+		leader := w.voters[slices.IndexFunc(w.voters, (*voter).isSound)]
+		leader.mayHaveSent = true
+		w.s.MakeLeader(leader.Member)
 		require.NoError(w.s.T, w.s.Replace(w.s.Context(), v.Member, false))
 		require.NoError(w.s.T, w.s.WaitApplied(w.s.Context()))
 		*v = voter{Member: v.Member}
