@@ -12,7 +12,6 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
-	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
@@ -51,8 +50,6 @@ func TestCopy_StepsKeepSurvivorsData(t *testing.T) {
 		p.awaitDifference()
 		assertVerdict()
 
-		text, _ := harness.RunParallax(t, "status", "--admin="+p.AdminURL)
-		t.Log(text)
 		r := p.status()
 		assert.Contains(t, s.StepWith(r, report.ActionStopClients).Text, "Do not repair or remove m2")
 		s.Command(m2, s.StepWith(r, report.ActionSave).Command).Expect(1)

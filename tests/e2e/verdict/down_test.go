@@ -121,9 +121,7 @@ func TestMemberDown_StepsRepairDivergentMember(t *testing.T) {
 
 		r := p.await("that the quorum is lost", func(r *report.Report) bool { return r.HasNotice(report.CodeNoQuorum) })
 		assert.True(t, saysNotServed(r), "the headline is %q", r.Monitoring.Clients.Headline)
-		text, _ := harness.RunParallax(t, "status", "--admin="+p.AdminURL)
-		t.Log(text)
-		text = strings.Join(strings.Fields(text), " ")
+		text := p.statusText()
 		assert.NotContains(t, text, "can read wrong data")
 		countPattern := regexp.MustCompile(`(\d) of (?:the )?3 (?:members|voters)`)
 		for _, count := range countPattern.FindAllStringSubmatch(text, -1) {
@@ -136,8 +134,6 @@ func TestMemberDown_StepsRepairDivergentMember(t *testing.T) {
 			return r.Member(m1.HexID()).Status == report.MemberDivergent && !r.HasNotice(report.CodeNoMajority)
 		})
 		p.assertServed()
-		text, _ = harness.RunParallax(t, "status", "--admin="+p.AdminURL)
-		t.Log(text)
 
 		// The runbook names these flags for a member that is down, and that neither kubeadm nor systemd runs.
 		require.Equal(t, "parallax runbook repair", p.step("repair of m1").Command)

@@ -87,6 +87,17 @@ func (p *proxy) restart() {
 
 func (p *proxy) status() *report.Report { return harness.StatusReport(p.s.T, p.Process) }
 
+// statusText returns the output of "parallax status" as one line. The command can time out on a busy host.
+func (p *proxy) statusText() (text string) {
+	p.s.Helper()
+	harness.Eventually(p.s.T, "the status command to reach the proxy", func() bool {
+		text, _ = harness.RunParallax(p.s.T, "status", "--admin="+p.AdminURL)
+		return strings.Contains(text, "Clients: ")
+	})
+	p.s.Log(text)
+	return strings.Join(strings.Fields(text), " ")
+}
+
 // await returns the first status that meets a condition.
 func (p *proxy) await(description string, cond func(*report.Report) bool) (r *report.Report) {
 	p.s.Helper()
