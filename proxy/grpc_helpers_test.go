@@ -12,17 +12,14 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	pb "google.golang.org/grpc/interop/grpc_testing"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/inspect"
-	"github.com/etcd-parallax/parallax/pkg/keyspan"
 )
 
 const unaryMethod = "/grpc.testing.TestService/UnaryCall"
@@ -103,69 +100,32 @@ func newGRPCConn(t testing.TB, address string) *grpc.ClientConn {
 }
 
 // An inspectFunc is a [Config.Inspect].
-type inspectFunc = func(endpoint.Endpoint) (inspect.StartFunc, Gate)
+type inspectFunc = func(inspect.Conn) (inspect.Handler, Gate)
+
+// A startFunc is a handler that cares only for the start of calls.
+type startFunc inspect.StartFunc
+
+func (f startFunc) StartCall(call inspect.Call) inspect.Inspector { return f(call) }
+func (startFunc) EndUndecodedCall(uint32, int)                    {}
+func (startFunc) OnUndecodable()                                  {}
+func (startFunc) Close()                                          {}
 
 // callHooks is an inspector that ignores the messages. Its hooks are optional.
 type callHooks struct{ onStart, onEnd func() }
 
 var inspectAll = callHooks{}.inspect
 
-// inspectNone inspects only the calls that a reset needs to know about.
-func inspectNone(endpoint.Endpoint) (inspect.StartFunc, Gate) {
-	return func(call inspect.Call) inspect.Inspector { return observeKeys(call, nil) }, nil
+func inspectNone(inspect.Conn) (inspect.Handler, Gate) {
+	return startFunc(func(inspect.Call) inspect.Inspector { return nil }), nil
 }
 
-func (h callHooks) inspect(endpoint.Endpoint) (inspect.StartFunc, Gate) {
-	return func(call inspect.Call) inspect.Inspector {
+func (h callHooks) inspect(inspect.Conn) (inspect.Handler, Gate) {
+	return startFunc(func(inspect.Call) inspect.Inspector {
 		if h.onStart != nil {
 			h.onStart()
 		}
-		return observeKeys(call, &h)
-	}, nil
-}
-
-// A keyReporter stands in for the shadow. It tells a call's observer which keys are read or watched.
-type keyReporter struct {
-	inspect.Inspector
-	call    inspect.Call
-	request []byte
-}
-
-// observeKeys wraps next, which may be nil, in a keyReporter if the reset has an interest in the call.
-func observeKeys(call inspect.Call, next inspect.Inspector) inspect.Inspector {
-	if call.Method != watchMethod && (call.Method != rangeMethod || !call.Observer.WantsReads()) {
-		return next
-	}
-	if next == nil {
-		next = callHooks{}
-	}
-	return &keyReporter{Inspector: next, call: call}
-}
-
-func (r *keyReporter) RequestData(data []byte, size int, isLast bool) {
-	r.Inspector.RequestData(data, size, isLast)
-	if r.request = append(r.request, data...); !isLast {
-		return
-	}
-
-	var read etcdserverpb.RangeRequest
-	var watch etcdserverpb.WatchRequest
-	switch {
-	case r.call.Method == rangeMethod:
-		if proto.Unmarshal(r.request, &read) == nil && !read.GetCountOnly() {
-			isPeek := read.GetKeysOnly() || (read.GetLimit() == 1 && len(read.GetRangeEnd()) > 0)
-			r.call.Observer.OnRead(inspect.Read{Keys: keyspan.Of(read.GetKey(), read.GetRangeEnd()), IsPeek: isPeek})
-		}
-	case proto.Unmarshal(r.request, &watch) != nil:
-		r.call.Observer.OnWatch(inspect.UnknownWatch())
-	case watch.GetCreateRequest() != nil:
-		create := watch.GetCreateRequest()
-		r.call.Observer.OnWatch(inspect.Watch{
-			Keys: keyspan.Of(create.GetKey(), create.GetRangeEnd()), StartRevision: create.GetStartRevision(),
-			IsKubernetes: create.GetStartRevision() > 0 && create.GetPrevKv(),
-		})
-	}
-	r.request = nil
+		return &h
+	}), nil
 }
 
 func (callHooks) RequestData([]byte, int, bool)  {}

@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
@@ -65,8 +64,8 @@ func FuzzRelayHTTP1(f *testing.F) {
 	decoder := newDecoder(true)
 	var stalled []inspect.Inspector
 	for range 8 {
-		start, _ := decoder(endpoint.Endpoint{})
-		stalled = append(stalled, start(inspect.Call{Method: pb.KV_Put_FullMethodName}))
+		handler, _ := decoder(inspect.Conn{})
+		stalled = append(stalled, handler.StartCall(inspect.Call{Method: pb.KV_Put_FullMethodName}))
 		stalled[len(stalled)-1].RequestData(make([]byte, 4<<20), 1<<30, false)
 	}
 	defer runtime.KeepAlive(stalled)

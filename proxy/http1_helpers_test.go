@@ -22,17 +22,22 @@ import (
 )
 
 // newDecoder returns a [Config.Inspect] with the real decoder and its consumers. They know of no member.
-func newDecoder(hasGate bool) func(endpoint.Endpoint) (inspect.StartFunc, Gate) {
-	detector := shadow.New(shadow.Config{
+func newDecoder(hasGate bool) inspectFunc { return decodeWith(newDetector(hasGate)) }
+
+func newDetector(hasGate bool) *shadow.Detector {
+	return shadow.New(shadow.Config{
 		WaitForMajority: hasGate, OnEvent: func(incident.Event) {}, Redactor: redact.New(nil, false),
 		Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 	}, cluster.NewTracker(cluster.Config{}))
-	return func(ep endpoint.Endpoint) (inspect.StartFunc, Gate) {
-		c := detector.NewConn(ep)
-		if !hasGate {
-			return c.StartCall, nil
+}
+
+func decodeWith(detector *shadow.Detector) inspectFunc {
+	return func(info inspect.Conn) (inspect.Handler, Gate) {
+		c := detector.NewConn(info)
+		if c.Gate == nil {
+			return c, nil
 		}
-		return c.StartCall, c.Gate
+		return c, c.Gate
 	}
 }
 

@@ -25,8 +25,8 @@ func TestInspector_ReceivesEveryCall(t *testing.T) {
 	const connections, callers, calls = 4, 8, 150
 	a, b := startGRPCMember(t, &testService{}), startGRPCMember(t, &testService{})
 	ended := map[endpoint.Endpoint]*atomic.Int64{a: {}, b: {}}
-	countEnds := func(ep endpoint.Endpoint) (inspect.StartFunc, Gate) {
-		return callHooks{onEnd: func() { ended[ep].Add(1) }}.inspect(ep)
+	countEnds := func(c inspect.Conn) (inspect.Handler, Gate) {
+		return callHooks{onEnd: func() { ended[c.Endpoint].Add(1) }}.inspect(c)
 	}
 	p := New(Config{Endpoints: []endpoint.Endpoint{a, b}, Inspect: countEnds})
 	runCallsOnNewConns(t, startProxy(t, p), connections, callers, calls)

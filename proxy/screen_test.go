@@ -14,7 +14,6 @@ import (
 	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/internal/testutil"
-	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
@@ -24,25 +23,27 @@ const (
 	trialTime = MaxHold / 10
 )
 
-var testRefusal = inspect.Refusal{Code: 11, Message: "compacted"}
+var testRefusal = inspect.Status{Code: 11, Message: "compacted"}
 
 // A verdictInspector holds a request that ends with a period. The request's text is its verdict.
 type verdictInspector struct {
 	callHooks
-	observer inspect.Observer
-	request  string
+	control inspect.Control
+	id      uint32
+	request string
 }
 
-func inspectVerdicts(endpoint.Endpoint) (inspect.StartFunc, Gate) {
-	return func(call inspect.Call) inspect.Inspector { return &verdictInspector{observer: call.Observer} }, nil
+func inspectVerdicts(c inspect.Conn) (inspect.Handler, Gate) {
+	start := func(call inspect.Call) inspect.Inspector { return &verdictInspector{control: c.Control, id: call.ID} }
+	return startFunc(start), nil
 }
 
 func (v *verdictInspector) RequestData(data []byte, _ int, _ bool) {
 	if v.request += string(data); !strings.HasSuffix(v.request, ".") {
 		return
 	}
-	verdict := make(chan inspect.Refusal, 1)
-	v.observer.Hold(verdict)
+	verdict := make(chan inspect.Status, 1)
+	v.control.Hold(v.id, verdict)
 	switch v.request {
 	case "accept.":
 		time.AfterFunc(trialTime, func() { close(verdict) })

@@ -4,10 +4,16 @@ package proxy
 
 import (
 	"bytes"
+	"maps"
+	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 
 	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+
+	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
 // responseHeaders is the HPACK header block with which a gRPC response begins. 0x88 is ":status: 200"
@@ -45,6 +51,43 @@ func (c *conn) endCalls(streamIDs []uint32, trailers string) (frames []byte, rem
 		c.cancelOnMember(id)
 	}
 	return buffer.Bytes(), remaining
+}
+
+// takeTrailers returns the frames that end each of the due calls that can end at the current position. The other
+// calls stay due.
+func (c *conn) takeTrailers(due map[uint32]inspect.Ending) (frames []byte) {
+	for _, id := range slices.Sorted(maps.Keys(due)) {
+		ending, remaining := c.endCalls([]uint32{id}, encodeTrailers(due[id].Status))
+		if frames = append(frames, ending...); len(remaining) == 0 {
+			c.aborts.remove(id)
+		}
+	}
+	return frames
+}
+
+// encodeTrailers returns the HPACK header block of a status. The member never sees this block, so its fields are
+// never indexed. Otherwise the client's HPACK table would be out of sync with the member's.
+func encodeTrailers(s inspect.Status) string {
+	var block bytes.Buffer
+	encoder := hpack.NewEncoder(&block) // it writes to memory
+	_ = encoder.WriteField(hpack.HeaderField{Name: "grpc-status", Value: strconv.Itoa(int(s.Code)), Sensitive: true})
+	_ = encoder.WriteField(hpack.HeaderField{Name: "grpc-message", Value: s.Message, Sensitive: true})
+	return block.String()
+}
+
+// takeWatchEnding returns the last bytes of an HTTP/1.1 connection whose watch is due, or nil if there is
+// no such watch or it cannot end at the current position.
+func (c *conn) takeWatchEnding() []byte {
+	for id, e := range c.aborts.due() {
+		ending, isOpen := c.tap.StreamEnding(id, e.LastMessage)
+		if !isOpen || ending != nil {
+			c.aborts.remove(id)
+		}
+		if ending != nil {
+			return ending
+		}
+	}
+	return nil
 }
 
 // A cancelQueue holds the RST_STREAM frames that have yet to be sent to the member. The zero value is

@@ -312,7 +312,7 @@ type clientCall struct {
 
 // startCall starts a call on a new connection to the first member.
 func (f *detectorFixture) startCall(call inspect.Call) inspect.Inspector {
-	return f.NewConn(f.cluster.Members[0].Endpoint()).StartCall(call)
+	return f.NewConn(inspect.Conn{Endpoint: f.cluster.Members[0].Endpoint()}).StartCall(call)
 }
 
 // observe shows a call to the Detector, as the proxy does.

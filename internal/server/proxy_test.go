@@ -61,7 +61,8 @@ func TestNewServer_CapturesWatchesBeforeRun(t *testing.T) {
 	if d.GuaranteeChecker().NewConn(s.cfg.Endpoints[0]).StartCall(watchMethod) == nil {
 		t.Error("the guarantee checker ignores the watch")
 	}
-	if start, _ := s.proxyConfig().Inspect(s.cfg.Endpoints[0]); start(inspect.Call{Method: watchMethod}) == nil {
+	handler, _ := s.proxyConfig().Inspect(inspect.Conn{Endpoint: s.cfg.Endpoints[0]})
+	if handler.StartCall(inspect.Call{Method: watchMethod}) == nil {
 		t.Error("the proxy does not inspect the watch")
 	}
 }

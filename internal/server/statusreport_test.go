@@ -40,7 +40,7 @@ func TestStatus_ShowsWhatHappensToClients(t *testing.T) {
 		return !s.proxyState("").Majority.UntappedAt.IsZero()
 	})
 
-	s.proxyConfig().OnResetFailure(proxy.Client{CommonName: "curl"})
+	s.detectorConfig().OnResetFailure(proxy.Client{CommonName: "curl"})
 	assert.Len(t, s.proxyState("").Drain.NotReset, 1)
 
 	s.failovers.observe(time.Now(), routing.Decision{Exclusions: []routing.Exclusion{{

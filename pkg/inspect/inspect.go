@@ -5,11 +5,46 @@ package inspect
 import (
 	"time"
 
-	"github.com/etcd-parallax/parallax/pkg/keyspan"
+	"google.golang.org/grpc/codes"
+
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
+
+// A Conn describes a client connection.
+type Conn struct {
+	// Endpoint is where the connection is relayed to.
+	Endpoint endpoint.Endpoint
+	Client   Client
+	IsHTTP1  bool
+	Control  Control
+}
+
+// A Client identifies the program at the other end of a connection.
+type Client struct {
+	// Address is an IP address without a port, or "unix".
+	Address string
+	// CommonName is the subject common name of the client's certificate, or empty if there is no
+	// certificate. It may contain arbitrary bytes, so escape it before displaying it.
+	CommonName string
+}
+
+// A Handler is the shadow's side of one client connection. Its methods must not block.
+type Handler interface {
+	// StartCall is a [StartFunc].
+	StartCall(Call) Inspector
+	// EndUndecodedCall is called at the end of a call whose [Inspector] was interrupted without a code.
+	EndUndecodedCall(id uint32, code int)
+	// OnUndecodable is called if the connection goes on without inspection, as after an upgrade to a WebSocket.
+	// No call can be aborted after that.
+	OnUndecodable()
+	// Close is called last.
+	Close()
+}
 
 // A Call describes a call whose request headers have just arrived.
 type Call struct {
+	// ID identifies the call on its connection.
+	ID uint32
 	// Method is the full gRPC method name, such as "/etcdserverpb.KV/Range".
 	Method string
 	// IsJSON is set if the client calls Method through etcd's JSON gateway. The [Inspector] then receives the
@@ -19,8 +54,6 @@ type Call struct {
 	Timeout time.Duration
 	// Token is the auth token that the client has sent to etcd, if any. It must not be logged.
 	Token string
-	// Observer may be used only from within the methods of the call's [Inspector]. It may be nil.
-	Observer Observer
 }
 
 // A StartFunc returns the Inspector for a new call, or nil to ignore the call. It is called before the
@@ -54,63 +87,39 @@ type Inspector interface {
 
 // A JSONStream is the [Inspector] of a gateway call.
 type JSONStream interface {
-	// Position returns the highest revision in the responses so far, and whether another response could
-	// begin here.
-	Position() (revision int64, isBetweenMessages bool)
+	// Position reports whether a response has been read, and whether another could begin here.
+	Position() (hasResponse, isBetweenMessages bool)
 }
 
 // NoCode stands for a gRPC status that is not known.
 const NoCode = -1
 
-// An Observer is the proxy's side of a call. It learns which keys the call reads and watches, which it needs
-// to reset watches. It must be told before the member has the whole request.
-type Observer interface {
-	// WantsReads reports whether the read that is starting should be passed to OnRead.
-	WantsReads() bool
-	OnRead(Read)
-	OnWatch(Watch)
+// A Control is all that the shadow can do to the calls of a connection. Its methods do not block, and do not call
+// back.
+type Control interface {
+	// Hold keeps the request that has just ended from the member for a short time, until verdict yields the
+	// error that the client gets instead, or is closed. verdict must be buffered. Only the RequestData method of
+	// the call's [Inspector] may call Hold.
+	Hold(id uint32, verdict <-chan Status)
 
-	// Hold keeps the request that has just ended from the member for a short time, until verdict yields a
-	// refusal or is closed. verdict must be buffered.
-	Hold(verdict <-chan Refusal)
+	// Abort ends a watch as soon as the protocol allows it, and cancels it on the member. Any goroutine may call it.
+	Abort(id uint32, e Ending)
 }
 
-// A Refusal is the gRPC error that a client gets for a request that is not forwarded.
-type Refusal struct {
-	Code int
+// A Status is a gRPC error that a client gets from the proxy.
+type Status struct {
+	Code codes.Code
 	// Message must be printable ASCII without a percent sign.
 	Message string
 }
 
-// A Read describes a Range or RangeStream request that asks for more than a count.
-type Read struct {
-	Keys keyspan.Span
-	// IsPeek is set if the request asks only for keys, or for only one record of a range.
-	IsPeek bool
-}
-
-// A Watch describes a request to create a watch.
-type Watch struct {
-	Keys keyspan.Span
-	// StartRevision is the revision from which the watch continues, or zero if it starts at the present.
-	StartRevision int64
-	// IsKubernetes is set if the watch continues from a revision and has the options of kube-apiserver's
-	// watches. Some other clients use the same options.
-	IsKubernetes bool
-	// IsCompressed is set if the request is compressed. The events then are too, so none is ever verified.
-	IsCompressed bool
-}
-
-// UnknownWatch stands for a request that cannot be read, and so might create any watch.
-func UnknownWatch() Watch { return Watch{Keys: keyspan.All(), StartRevision: 1} }
-
-// Merge returns one Watch that stands for both w and other. It continues from the earlier revision.
-func (w Watch) Merge(other Watch) Watch {
-	if w.StartRevision == 0 || (other.StartRevision > 0 && other.StartRevision < w.StartRevision) {
-		w.StartRevision = other.StartRevision
-	}
-	return Watch{
-		Keys: w.Keys.Union(other.Keys), StartRevision: w.StartRevision,
-		IsKubernetes: w.IsKubernetes || other.IsKubernetes, IsCompressed: w.IsCompressed || other.IsCompressed,
-	}
+// An Ending says how and when a call is aborted.
+type Ending struct {
+	Status
+	// At is the earliest time to do so.
+	At time.Time
+	// LastMessage is used instead of Status over HTTP/1.1, which has no trailers. It returns the message with
+	// which the response ends. It is called like the ResponseData method of the call's [Inspector], after at
+	// least one response.
+	LastMessage func() []byte
 }

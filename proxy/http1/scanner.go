@@ -159,14 +159,19 @@ func (s *Scanner) startBody(transferEncoding []string, contentLength int64) (isE
 // IsBetweenMessages reports whether no part of a message has been scanned since the last one ended.
 func (s *Scanner) IsBetweenMessages() bool { return s.state == inHeader && len(s.text) == 0 }
 
+// CanEnd reports whether the body of the current message can be ended at this position.
+func (s *Scanner) CanEnd() bool {
+	return (s.state == inChunkSize && len(s.text) == 0) || s.state == inEndlessBody
+}
+
 // Ending returns the bytes that add data to the body of the current message and end it, provided that the
-// connection is closed after them. It returns nil if that is impossible at this position.
+// connection is closed after them. It returns nil unless [Scanner.CanEnd].
 func (s *Scanner) Ending(data []byte) []byte {
 	switch {
-	case s.state == inChunkSize && len(s.text) == 0:
-		return fmt.Appendf(nil, "%x\r\n%s\r\n0\r\n\r\n", len(data), data)
+	case !s.CanEnd():
+		return nil
 	case s.state == inEndlessBody:
 		return data
 	}
-	return nil
+	return fmt.Appendf(nil, "%x\r\n%s\r\n0\r\n\r\n", len(data), data)
 }

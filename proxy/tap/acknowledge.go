@@ -42,6 +42,6 @@ func (s *stream) awaitsMessage() bool {
 	if !isInspected {
 		return false
 	}
-	revision, _ := stream.Position()
-	return revision == 0
+	hasResponse, _ := stream.Position()
+	return !hasResponse
 }

@@ -4,7 +4,6 @@ package tap
 
 import (
 	"errors"
-	"fmt"
 	"net/http"
 
 	"github.com/etcd-parallax/parallax/pkg/inspect"
@@ -114,27 +113,24 @@ func (t *Tap) IsNextToAnswer(id uint32) bool {
 		t.pipeline.scanners[ServerToClient].IsBetweenMessages()
 }
 
-// compactedMessage is how the gateway says that a watch has fallen behind a compaction.
-const compactedMessage = `{"result":{"header":{"revision":"%d"},"canceled":true,"compact_revision":"%[1]d"}}` + "\n"
-
-// WatchEnding returns the bytes that end the gateway watch id on an HTTP/1.1 connection with a compaction,
-// right after the member's bytes that have been fed so far. The connection must be closed after them. w
-// stands for all watches of the call.
+// StreamEnding returns the bytes that end the gateway call id on an HTTP/1.1 connection with a last message, right
+// after the member's bytes that have been fed so far. The connection must be closed after them. lastMessage is
+// called only if the response can end here.
 //
 // If only isOpen is set, the caller should try again after feeding more bytes.
-func (t *Tap) WatchEnding(id uint32) (ending []byte, w inspect.Watch, isOpen bool) {
+func (t *Tap) StreamEnding(id uint32, lastMessage func() []byte) (ending []byte, isOpen bool) {
 	t.mu.Lock()
-	defer t.mu.Unlock()
+	defer t.recoverAndUnlock()
 	s := t.streams[id]
-	if s == nil || s.watches == nil {
-		return nil, w, false
+	if s == nil {
+		return nil, false
 	}
 
-	// APISIX resumes from the revision of the compaction, so that must be one that the member has reached.
-	if stream, ok := s.inspector.(inspect.JSONStream); ok {
-		if revision, isBetweenMessages := stream.Position(); isBetweenMessages {
-			ending = t.pipeline.scanners[ServerToClient].Ending(fmt.Appendf(nil, compactedMessage, revision))
+	response := &t.pipeline.scanners[ServerToClient]
+	if stream, ok := s.inspector.(inspect.JSONStream); ok && response.CanEnd() {
+		if _, isBetweenMessages := stream.Position(); isBetweenMessages {
+			return response.Ending(lastMessage()), true
 		}
 	}
-	return ending, *s.watches, true
+	return nil, true
 }

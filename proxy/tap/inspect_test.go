@@ -204,31 +204,17 @@ func TestTap_ReportsTimeout(t *testing.T) {
 	}
 }
 
-// A watchLog is an [Observer] that collects watches.
-type watchLog []inspect.Watch
-
-func (*watchLog) WantsReads() bool                    { return false }
-func (*watchLog) OnRead(inspect.Read)                 {}
-func (l *watchLog) OnWatch(_ uint32, w inspect.Watch) { *l = append(*l, w) }
-
-// A reset must not miss a watch whose request no inspector has seen.
-func TestTap_ReportsUninspectedWatchAsUnknown(t *testing.T) {
-	compressed := inspect.UnknownWatch()
-	compressed.IsCompressed = true
-	for name, tc := range map[string]struct {
-		start inspect.StartFunc
-		flag  byte
-		want  watchLog
-	}{
-		"inspected":  {start: inspectAll},
-		"ignored":    {start: inspectNone, want: watchLog{inspect.UnknownWatch()}},
-		"compressed": {start: inspectAll, flag: 1, want: watchLog{compressed}},
-	} {
-		var got watchLog
+// The shadow must learn when a watch ends whose messages it could not see.
+func TestTap_ReportsEndOfUndecodedCall(t *testing.T) {
+	for flag, want := range [][]uint32{nil, {1}} {
+		var got []uint32
 		sc := newScript()
 		sc.openStream(1, watchMethod)
-		sc.writeData(ClientToServer, 1, false, grpcMessageWithFlag(tc.flag, "a"))
-		sc.feedTo(New(Config{Inspect: tc.start, Observer: &got}))
-		assert.Equal(t, tc.want, got, name)
+		sc.writeData(ClientToServer, 1, false, grpcMessageWithFlag(byte(flag), "a"))
+		tap := New(Config{Inspect: inspectAll, OnUndecodedCallEnd: func(id uint32, _ int) { got = append(got, id) }})
+		sc.feedTo(tap)
+		assert.Empty(t, got)
+		tap.Close()
+		assert.Equal(t, want, got)
 	}
 }

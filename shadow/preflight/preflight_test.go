@@ -79,19 +79,19 @@ func awaitProbes() { time.Sleep(10 * time.Second) }
 
 // A holder is the proxy's side of a call.
 type holder struct {
-	inspect.Observer
-	verdict <-chan inspect.Refusal
+	inspect.Control
+	verdict <-chan inspect.Status
 }
 
-func (h *holder) Hold(verdict <-chan inspect.Refusal) { h.verdict = verdict }
+func (h *holder) Hold(_ uint32, verdict <-chan inspect.Status) { h.verdict = verdict }
 
 // check returns the verdict on txn, which is nil for a request that could not be decoded.
-func (f *fixture) check(txn proto.Message) (refusal inspect.Refusal, wasHeld bool) {
+func (f *fixture) check(txn proto.Message) (refusal inspect.Status, wasHeld bool) {
 	var h holder
-	call := inspect.Call{Method: pb.KV_Txn_FullMethodName, Observer: &h}
-	f.StartCall(call, f.endpoint).OnRequest(decode.Request{Message: txn, Token: "client"})
+	call := inspect.Call{Method: pb.KV_Txn_FullMethodName}
+	f.StartCall(call, inspect.Conn{Endpoint: f.endpoint, Control: &h}).OnRequest(decode.Request{Message: txn, Token: "client"})
 	if h.verdict == nil {
-		return inspect.Refusal{}, false
+		return inspect.Status{}, false
 	}
 	return <-h.verdict, true
 }
@@ -125,7 +125,7 @@ func TestChecker_HoldsOnlyBranchThatWritesAndReadsAtRevision(t *testing.T) {
 			_, wasHeld := f.check(tt.txn)
 			assert.Equal(t, tt.want, wasHeld, name)
 		}
-		assert.Nil(t, f.StartCall(inspect.Call{Method: pb.KV_Put_FullMethodName, Observer: &holder{}}, f.endpoint))
+		assert.Nil(t, f.StartCall(inspect.Call{Method: pb.KV_Put_FullMethodName}, inspect.Conn{Control: &holder{}}))
 	})
 }
 
@@ -159,7 +159,7 @@ func TestChecker_SendsComparisonsAndCountsWithClientsToken(t *testing.T) {
 }
 
 func TestChecker_RefusesOnlyForErrorOfRead(t *testing.T) {
-	for err, want := range map[error]inspect.Refusal{
+	for err, want := range map[error]inspect.Status{
 		rpctypes.ErrGRPCCompacted: {Code: 11, Message: "etcdserver: mvcc: required revision has been compacted"},
 		rpctypes.ErrGRPCFutureRev: {Code: 11, Message: "etcdserver: mvcc: required revision is a future revision"},
 

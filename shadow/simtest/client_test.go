@@ -62,7 +62,7 @@ func (c *client) invoke(m *Member, method string, req, resp proto.Message) error
 // startCall starts a call on a new connection to m, as the proxy does. The inspector is nil if the detector
 // ignores the call, and the gate is nil unless the harness waits for a majority.
 func (h *harness) startCall(m *Member, method string) (inspect.Inspector, *majority.Gate) {
-	conn, call := h.detector.NewConn(m.endpoint()), inspect.Call{Method: method}
+	conn, call := h.detector.NewConn(inspect.Conn{Endpoint: m.endpoint()}), inspect.Call{Method: method}
 	if method != pb.KV_Range_FullMethodName && method != pb.Watch_Watch_FullMethodName {
 		return conn.StartCall(call), conn.Gate
 	}

@@ -222,7 +222,7 @@ func (h *harness) rangeDirectly(m *Member, req *pb.RangeRequest) *pb.RangeRespon
 // receiveInChunks passes a response from m through the detector in chunks of 32 KiB, and
 // holds each chunk as the proxy does.
 func (c *client) receiveInChunks(m *Member, method string, req, resp proto.Message) (isRelayed bool) {
-	conn := c.h.detector.NewConn(m.endpoint())
+	conn := c.h.detector.NewConn(inspect.Conn{Endpoint: m.endpoint()})
 	inspector := conn.StartCall(inspect.Call{Method: method})
 	request, response := mustMarshal(req), mustMarshal(resp)
 	inspector.RequestData(request, len(request), true)

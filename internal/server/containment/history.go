@@ -5,7 +5,6 @@ package containment
 
 import (
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -14,82 +13,23 @@ import (
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/server/divergencelog"
 	"github.com/etcd-parallax/parallax/internal/server/status"
-	"github.com/etcd-parallax/parallax/pkg/inspect"
-	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/reset"
 )
-
-// maxUnseenRevisions is far more than a client can be ahead of Parallax, and far less than the runbook's
-// --bump-revision.
-const maxUnseenRevisions = 100_000_000
-
-// maxRepeats limits the repetitions of one [historyReset], because any client can trigger one by watching
-// from a future revision.
-const maxRepeats = 3
 
 // A historyReset is a reset for a lost history. It is safe for concurrent use.
 type historyReset struct {
 	beganAt time.Time
-	// reached is the last revision of the lost history that Parallax has seen.
-	reached int64
+	lost    *reset.LostHistory
 
 	// expectsRollback is set if the reset is for a switch to a recovered cluster, whose rollback the
 	// durability check has yet to report.
 	expectsRollback atomic.Bool
 
 	notReset report.List[report.Client] // see [Handler.OnResetFailure]; guarded by Handler.mu
-
-	mu sync.Mutex // guards the remaining fields
-	// isBehind is set while the new history has yet to pass the lost one. For the same reason as in a
-	// [repeatedReset], kube-apiserver then has to list once more.
-	isBehind bool
-	// kubernetesRevision is the highest revision from which a selected watch of Kubernetes has continued,
-	// or zero. It can be above reached, because clients see a write before the probes do.
-	kubernetesRevision int64
-	kubernetesSeenAt   time.Time // when kubernetesRevision last rose
-	numRepeats         int
 }
-
-// selects is the reset's [selector]. A watch that starts far above the lost history belongs to the new
-// history. So does a watch of the present, because every connection to the lost history has ended.
-func (r *historyReset) selects(w inspect.Watch) bool {
-	if w.StartRevision == 0 || w.StartRevision-r.reached >= maxUnseenRevisions {
-		return false
-	}
-	if w.IsKubernetes {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		if w.StartRevision > r.kubernetesRevision {
-			r.kubernetesRevision, r.kubernetesSeenAt = w.StartRevision, time.Now()
-		}
-	}
-	return true
-}
-
-// selectsAgain is the [selector] of a repetition. It too records the revisions of the watches.
-func (r *historyReset) selectsAgain(w inspect.Watch) bool { return w.IsKubernetes && r.selects(w) }
 
 // isLasting reports whether r, which may be nil, still ends watches.
-func (r *historyReset) isLasting() bool { return r != nil && time.Since(r.beganAt) < proxy.ResetWindow }
-
-// takeRepeat reports whether the reset has to be repeated now, and if so, counts it as repeated.
-func (r *historyReset) takeRepeat(probe revisionProbe, now time.Time) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	// A watch starts one revision after the last one that its client saw. If a later probe finds the
-	// cluster below that revision, the client saw writes that have been lost.
-	if probe.requestedAt.After(r.kubernetesSeenAt) && probe.revision < r.kubernetesRevision-1 {
-		r.isBehind = true
-	}
-
-	hasPassed := r.kubernetesRevision > 0 && probe.revision > max(r.reached, r.kubernetesRevision)
-	if !r.isBehind || !hasPassed || now.Sub(r.beganAt) < proxy.ResetDelay || r.numRepeats == maxRepeats {
-		return false
-	}
-	r.isBehind = false
-	r.numRepeats++
-	return true
-}
+func (r *historyReset) isLasting() bool { return r != nil && time.Since(r.beganAt) < reset.Window }
 
 // followHistory resets watches after a cluster switch, and repeats the latest reset when that is due.
 func (h *Handler) followHistory(in containmentInput) {
@@ -107,8 +47,9 @@ func (h *Handler) followHistory(in containmentInput) {
 	// Use the pin's revision too, in case the members are reachable only through a load balancer.
 	probe := in.clusterProbe()
 	probe.revision = max(probe.revision, in.Pin.LatestRevision)
-	if r := h.history.Load(); r != nil && r.takeRepeat(probe, in.now) {
-		h.reset(r.selectsAgain, h.newHistoryEvent(
+	r := h.history.Load()
+	if r != nil && in.now.Sub(r.beganAt) >= reset.Delay && r.lost.TakeRepeat(probe.revision, probe.requestedAt) {
+		h.reset(reset.Selector(r.lost.Selects).OnlyKubernetes(), h.newHistoryEvent(
 			"kube-apiserver's watches are being ended again, because the cluster has passed its old revision"))
 	}
 }
@@ -128,13 +69,13 @@ func (h *Handler) OnRollback(reached int64) {
 // newHistoryReset returns the reset for a history that had reached one revision, and has been replaced by
 // a history at the current revision.
 func newHistoryReset(reached, current int64) *historyReset {
-	return &historyReset{beganAt: time.Now(), reached: reached, isBehind: current <= reached}
+	return &historyReset{beganAt: time.Now(), lost: reset.NewLostHistory(reached, current)}
 }
 
 func (h *Handler) resetHistory(r *historyReset, cause string) {
 	if h.cfg.ResetMode != config.ResetNone {
 		h.history.Store(r)
-		h.reset(r.selects, h.newHistoryEvent("watches are being ended, because "+cause))
+		h.reset(r.lost.Selects, h.newHistoryEvent("watches are being ended, because "+cause))
 	}
 }
 

@@ -12,13 +12,13 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/config"
-	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/pkg/keyspan"
 	"github.com/etcd-parallax/parallax/proxy"
+	"github.com/etcd-parallax/parallax/shadow/reset"
 )
 
-func watchOf(key string, startRevision int64) inspect.Watch {
-	return inspect.Watch{Keys: keyspan.Of([]byte(key), nil), StartRevision: startRevision}
+func watchOf(key string, startRevision int64) reset.Watch {
+	return reset.Watch{Keys: keyspan.Of([]byte(key), nil), StartRevision: startRevision}
 }
 
 func TestContainment_SelectsWatchesOfUnverifiedKeys(t *testing.T) {
@@ -37,7 +37,7 @@ func TestContainment_SelectsWatchesOfUnverifiedKeys(t *testing.T) {
 		assert.True(t, f.selects(watchOf("unverified", 7)))
 		assert.False(t, f.selects(watchOf("unverified", 0)), "a watch of the present")
 		assert.False(t, f.selects(watchOf("other", 7)))
-		assert.True(t, f.selects(inspect.Watch{Keys: watchOf("other", 7).Keys, StartRevision: 7, IsCompressed: true}))
+		assert.True(t, f.selects(reset.Watch{Keys: watchOf("other", 7).Keys, StartRevision: 7, IsCompressed: true}))
 	})
 }
 
@@ -78,7 +78,7 @@ func TestContainment_ResetsOnceForOneRestore(t *testing.T) {
 		afterSwitch, afterRollback int
 	}{
 		"a restore":                    {to: restored, afterSwitch: 1, afterRollback: 1},
-		"a restore and a later loss":   {to: restored, pause: proxy.ResetWindow, afterSwitch: 1, afterRollback: 2},
+		"a restore and a later loss":   {to: restored, pause: reset.Window, afterSwitch: 1, afterRollback: 2},
 		"a survivor that lagged":       {to: lagged, afterSwitch: 1, afterRollback: 1},
 		"a survivor that seems intact": {to: from, afterSwitch: 0, afterRollback: 1},
 	} {
@@ -99,7 +99,7 @@ func TestContainment_ResetsOnceForOneRestore(t *testing.T) {
 	}
 }
 
-func kubernetesWatch(startRevision int64) inspect.Watch {
+func kubernetesWatch(startRevision int64) reset.Watch {
 	w := watchOf("k", startRevision)
 	w.IsKubernetes = true
 	return w
@@ -131,7 +131,7 @@ func (f *resetFixture) advance(from, to int64) (resetAt []int64) {
 
 func TestContainment_ResetsKubernetesAgainOnceClusterPassesLostHistory(t *testing.T) {
 	for name, tt := range map[string]struct {
-		watch       inspect.Watch
+		watch       reset.Watch
 		restoredAt  int64
 		wantResetAt []int64
 	}{
@@ -163,7 +163,7 @@ func TestContainment_ResetsKubernetesAgainWithoutProbesOfMembers(t *testing.T) {
 		f.restoreAt(990)
 		require.True(t, f.selects(kubernetesWatch(1001)))
 
-		time.Sleep(proxy.ResetDelay)
+		time.Sleep(reset.Delay)
 		f.handle(routingUpdate{Decision: routing.Decision{Pin: routing.ClusterPin{LatestRevision: 1002}}})
 		assert.Equal(t, 2, f.numResets)
 	})
@@ -209,6 +209,6 @@ func TestContainment_LimitsRepeatsOfOneReset(t *testing.T) {
 			assert.False(t, f.selects(kubernetesWatch(1_000_000_000)), "a watch far above the lost history")
 			f.advance(revision, revision+9)
 		}
-		assert.Equal(t, 1+maxRepeats, f.numResets)
+		assert.Equal(t, 1+reset.MaxRepeats, f.numResets)
 	})
 }

@@ -170,8 +170,8 @@ func jsonHeader(start []byte) (_ Header, ok bool) {
 
 // Position implements [inspect.JSONStream]. Some clients read a stream line by line, and the line break
 // after a message can arrive later than the message.
-func (c *jsonCall) Position() (revision int64, isBetweenMessages bool) {
-	return c.revision, c.revision > 0 && c.responses.depth == 0 && c.isAfterLineBreak
+func (c *jsonCall) Position() (hasResponse, isBetweenMessages bool) {
+	return c.revision > 0, c.revision > 0 && c.responses.depth == 0 && c.isAfterLineBreak
 }
 
 // End implements [inspect.Inspector].

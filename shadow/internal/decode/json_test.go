@@ -157,8 +157,7 @@ func TestJSONCall_ResponseEndsAtClosingBrace(t *testing.T) {
 		if call.ResponseData([]byte{b}, 0, false); len(r.responses) > len(ends) {
 			ends = append(ends, i+1)
 		}
-		if revision, isBetweenMessages := call.(inspect.JSONStream).Position(); isBetweenMessages {
-			assert.Equal(t, wantHeader.Revision, revision)
+		if _, isBetweenMessages := call.(inspect.JSONStream).Position(); isBetweenMessages {
 			boundaries = append(boundaries, i+1)
 		}
 	}

@@ -1,13 +1,11 @@
 package decode
 
 import (
-	"bytes"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/pkg/keyspan"
 )
 
@@ -105,31 +103,13 @@ func yieldPuts(txn *pb.TxnRequest, yield func(*pb.PutRequest) bool) (wantsMore b
 	return true
 }
 
-// Read describes the request of a Range or a RangeStream. ok is false if it is lost, or asks only for a count.
-func (r Request) Read() (_ inspect.Read, ok bool) {
-	request, ok := r.Message.(*pb.RangeRequest)
-	isFirstOfRange := request.GetLimit() == 1 && len(request.GetRangeEnd()) > 0
-	read := inspect.Read{Keys: r.Keys(), IsPeek: request.GetKeysOnly() || isFirstOfRange}
-	return read, ok && !request.GetCountOnly()
-}
-
-// Watch describes a request on a Watch stream. ok is false if it is known not to create a watch.
-func (r Request) Watch() (w inspect.Watch, ok bool) {
+// Watch returns the keys of the watch that a request on a Watch stream creates, and the revision from which that
+// watch continues, which is zero if it starts at the present. ok is false if it is known not to create a watch.
+func (r Request) Watch() (keys keyspan.Span, startRevision int64, ok bool) {
 	request, ok := r.Message.(*pb.WatchRequest)
 	if !ok {
-		return inspect.UnknownWatch(), true
+		return keyspan.All(), 1, true // it is lost, and might create any watch
 	}
 	create := request.GetCreateRequest()
-	w.Keys, w.StartRevision = keyspan.Of(create.GetKey(), create.GetRangeEnd()), max(0, create.GetStartRevision())
-	w.IsKubernetes = w.StartRevision > 0 && looksLikeKubernetes(create)
-	return w, create != nil
-}
-
-// looksLikeKubernetes reports whether kube-apiserver could have sent create. Its watches ask for previous
-// values, except that from 1.38, those of its watch cache do not. Those still ask for progress
-// notifications, and their prefix begins and ends with a slash, whatever --etcd-prefix is.
-func looksLikeKubernetes(create *pb.WatchCreateRequest) bool {
-	key, slash := create.GetKey(), []byte("/")
-	isDirectory := len(create.GetRangeEnd()) > 0 && bytes.HasPrefix(key, slash) && bytes.HasSuffix(key, slash)
-	return create.GetPrevKv() || (create.GetProgressNotify() && isDirectory)
+	return keyspan.Of(create.GetKey(), create.GetRangeEnd()), max(0, create.GetStartRevision()), create != nil
 }

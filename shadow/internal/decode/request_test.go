@@ -7,7 +7,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/pkg/inspect"
 	"github.com/etcd-parallax/parallax/pkg/keyspan"
 )
 
@@ -81,63 +80,17 @@ func TestRequest_IsLinearizable(t *testing.T) {
 	}
 }
 
-func TestRequest_Read(t *testing.T) {
-	a, z := []byte("a"), []byte("z")
-	for request, isPeek := range map[*pb.RangeRequest]bool{
-		{Key: a, Limit: 1}:              false,
-		{Key: a, RangeEnd: z, Limit: 2}: false,
-		{Key: a, RangeEnd: z, Limit: 1}: true,
-		{Key: a, KeysOnly: true}:        true,
-	} {
-		got, ok := Request{Message: request}.Read()
-		assert.True(t, ok, request)
-		assert.Equal(t, inspect.Read{Keys: keyspan.Of(a, request.GetRangeEnd()), IsPeek: isPeek}, got, request)
-	}
-	for _, request := range []proto.Message{&pb.RangeRequest{Key: a, CountOnly: true}, nil} {
-		_, ok := Request{Message: request}.Read()
-		assert.False(t, ok, request)
-	}
-}
-
 func TestRequest_Watch(t *testing.T) {
 	a := []byte("a")
-	keys := keyspan.Of(a, nil)
-	for create, want := range map[*pb.WatchCreateRequest]inspect.Watch{
-		{Key: a, PrevKv: true}:                   {Keys: keys},
-		{Key: a, StartRevision: -1}:              {Keys: keys},
-		{Key: a, StartRevision: 3}:               {Keys: keys, StartRevision: 3},
-		{Key: a, StartRevision: 3, PrevKv: true}: {Keys: keys, StartRevision: 3, IsKubernetes: true},
-	} {
-		got, ok := Request{Message: createWatch(create)}.Watch()
-		assert.True(t, ok, create)
-		assert.Equal(t, want, got, create)
+	for start, want := range map[int64]int64{-1: 0, 0: 0, 3: 3} {
+		keys, got, ok := Request{Message: createWatch(&pb.WatchCreateRequest{Key: a, StartRevision: start})}.Watch()
+		assert.True(t, ok)
+		assert.Equal(t, keyspan.Of(a, nil), keys)
+		assert.Equal(t, want, got)
 	}
 
-	got, ok := Request{Loss: Unreadable}.Watch()
-	assert.True(t, ok, "a lost request might create any watch")
-	assert.Equal(t, inspect.UnknownWatch(), got)
-	_, ok = Request{Message: &pb.WatchRequest{}}.Watch()
+	keys, start, ok := Request{Loss: Unreadable}.Watch()
+	assert.True(t, ok && keys == keyspan.All() && start > 0, "a lost request might create any watch")
+	_, _, ok = Request{Message: &pb.WatchRequest{}}.Watch()
 	assert.False(t, ok, "a request that creates no watch")
-}
-
-// The watch cache of kube-apiserver 1.38 does not ask for previous values.
-func TestRequest_RecognizesKubernetesWithoutPreviousValues(t *testing.T) {
-	for name, tt := range map[string]struct {
-		key, end       string
-		startRevision  int64
-		progress, want bool
-	}{
-		"the watch cache":           {"/registry/pods/", "/registry/pods0", 3, true, true},
-		"--etcd-prefix=/":           {"/pods/", "/pods0", 3, true, true},
-		"etcd's gRPC resolver":      {"/services/web/", "/services/web0", 3, false, false},
-		"a watch of the present":    {"/registry/pods/", "/registry/pods0", 0, true, false},
-		"one key":                   {"/locks/", "", 3, true, false},
-		"no slash at the beginning": {"config/", "config0", 3, true, false},
-		"no slash at the end":       {"/config", "/confih", 3, true, false},
-	} {
-		got, _ := Request{Message: createWatch(&pb.WatchCreateRequest{
-			Key: []byte(tt.key), RangeEnd: []byte(tt.end), StartRevision: tt.startRevision, ProgressNotify: tt.progress,
-		})}.Watch()
-		assert.Equal(t, tt.want, got.IsKubernetes, name)
-	}
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
@@ -15,6 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
@@ -23,38 +23,40 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/pkg/inspect"
+	"github.com/etcd-parallax/parallax/shadow"
+	"github.com/etcd-parallax/parallax/shadow/reset"
 )
 
-func anyWatch(inspect.Watch) bool { return true }
+const abortDelay = 2 * time.Second
 
-// resumedWatch returns a request for a watch of the keys from "a" to "c" that continues from a revision.
-func resumedWatch(asksForPrevious bool) *etcdserverpb.WatchRequest {
-	return &etcdserverpb.WatchRequest{RequestUnion: &etcdserverpb.WatchRequest_CreateRequest{
-		CreateRequest: &etcdserverpb.WatchCreateRequest{
-			Key: []byte("a"), RangeEnd: []byte("c"), StartRevision: 7, PrevKv: asksForPrevious,
-		},
-	}}
+var (
+	compacted         = inspect.Status{Code: codes.OutOfRange, Message: "compacted"}
+	compactedTrailers = encodeTrailers(compacted)
+)
+
+// abortCalls aborts calls on p's only connection, after abortDelay.
+func abortCalls(p *Proxy, ids ...uint32) {
+	for _, id := range ids {
+		p.openConns()[0].Abort(id, inspect.Ending{Status: compacted, At: time.Now().Add(abortDelay)})
+	}
 }
 
-func TestResetWatches_EndsOnlyWatchesOfGRPCClient(t *testing.T) {
+func TestAbort_EndsOnlyThatCallOfGRPCClient(t *testing.T) {
 	t.Parallel()
 	p := New(Config{Endpoints: []endpoint.Endpoint{startEchoMember(t)}, Inspect: inspectNone})
 	cc := newGRPCConn(t, startProxy(t, p))
-	watch, lease := openStream(t, cc, watchMethod), openStream(t, cc, keepAliveMethod)
-	require.NoError(t, watch.SendMsg(resumedWatch(false)))
-	require.NoError(t, errors.Join(watch.RecvMsg(resumedWatch(false)), exchange(lease)))
+	watch := openStream(t, cc, watchMethod)
+	require.NoError(t, exchange(watch))
+	lease := openStream(t, cc, keepAliveMethod)
+	require.NoError(t, exchange(lease))
 
-	p.ResetWatches(anyWatch)
-	want := status.Error(codes.OutOfRange, "etcdserver: mvcc: required revision has been compacted")
-	if err := watch.RecvMsg(nil); !errors.Is(err, want) {
-		t.Errorf("the watch ended with %v, want %v", err, want)
-	}
-	if err := errors.Join(exchange(lease), exchange(openStream(t, cc, watchMethod))); err != nil {
-		t.Errorf("the connection is unusable after the reset: %v", err)
-	}
+	p.openConns()[0].Abort(1, inspect.Ending{Status: compacted})
+	require.ErrorIs(t, watch.RecvMsg(nil), status.Error(compacted.Code, compacted.Message))
+	require.NoError(t, errors.Join(exchange(lease), exchange(openStream(t, cc, watchMethod))))
 }
 
 // A frameScript builds one direction of an HTTP/2 connection.
@@ -101,7 +103,9 @@ func newScriptedConn(t *testing.T, p *Proxy) *scriptedConn {
 
 func (c *scriptedConn) request(id uint32, method string) {
 	if method == watchMethod {
-		c.call(id, method, resumedWatch(false))
+		c.call(id, method, &etcdserverpb.WatchRequest{RequestUnion: &etcdserverpb.WatchRequest_CreateRequest{
+			CreateRequest: &etcdserverpb.WatchCreateRequest{Key: []byte("a")},
+		}})
 		return
 	}
 	c.requests.header(id, ":path", method)
@@ -137,180 +141,34 @@ func (c *scriptedConn) respond(id uint32, data string) {
 // A watch cannot end between these two halves of a gRPC message.
 const messageStart, messageEnd = "\x00\x00\x00\x00\x02a", "b"
 
-func TestResetWatches_EndsWatchesUntilClientLists(t *testing.T) {
-	type read = etcdserverpb.RangeRequest
-	a, b, c := []byte("a"), []byte("b"), []byte("c")
-	for name, tt := range map[string]struct {
-		beforeConn   time.Duration
-		read         *read
-		isKubernetes bool
-		want         int
-	}{
-		"the client never lists":      {want: maxResetRounds},
-		"it reconnects late":          {beforeConn: ResetWindow - time.Second, want: 1},
-		"it connects after the reset": {beforeConn: ResetWindow},
-		"it has listed":               {read: &read{Key: a, RangeEnd: c, Limit: 500}, isKubernetes: true},
-		"it has read one key":         {read: &read{Key: b}, want: maxResetRounds},
-		"it has read a later page":    {read: &read{Key: b, RangeEnd: c}, want: maxResetRounds},
-		"it has counted":              {read: &read{Key: a, RangeEnd: c, CountOnly: true}, want: maxResetRounds},
-		"it waits for a lock":         {read: &read{Key: a, RangeEnd: c, Limit: 1}},
-		"kube-apiserver has peeked": {
-			read: &read{Key: a, RangeEnd: c, KeysOnly: true}, isKubernetes: true, want: maxResetRounds,
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				var wasReported atomic.Bool
-				p := New(Config{Inspect: inspectNone, OnResetFailure: func(Client) { wasReported.Store(true) }})
-				p.ResetWatches(anyWatch)
-				time.Sleep(tt.beforeConn + time.Millisecond)
-				c := newStalledConn(t, p)
-				if tt.read != nil {
-					c.call(1, rangeMethod, tt.read)
-				}
-				for i := range uint32(2 * maxResetRounds) {
-					c.call(3+2*i, watchMethod, resumedWatch(tt.isKubernetes))
-					time.Sleep(ResetDelay + time.Second)
-				}
-				require.Equal(t, tt.want, strings.Count(c.received.String(), compactedTrailers))
-				require.Equal(t, tt.want == maxResetRounds, wasReported.Load())
-				require.False(t, p.IsResetting())
-			})
-		})
-	}
-}
-
-// awaitResets gives a reset time to act, and returns how many watches of c have been ended.
-func (c *scriptedConn) awaitResets() int {
-	time.Sleep(ResetDelay + time.Second)
-	synctest.Wait()
-	return strings.Count(c.received.String(), compactedTrailers)
-}
-
-func TestResetWatches_RemembersListThroughManyReads(t *testing.T) {
-	for name, tt := range map[string]struct{ prefix, end string }{
-		"gets of other keys": {"x", ""}, "lists within the first": {"b", "c"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				p := New(Config{Inspect: inspectNone})
-				c := newStalledConn(t, p)
-				p.ResetWatches(anyWatch)
-				time.Sleep(time.Millisecond)
-
-				c.call(1, rangeMethod, &etcdserverpb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("c")})
-				id := uint32(3)
-				for ; id < 6*maxReads; id += 2 {
-					key := fmt.Append(nil, tt.prefix, id)
-					c.call(id, rangeMethod, &etcdserverpb.RangeRequest{Key: key, RangeEnd: []byte(tt.end)})
-				}
-				c.call(id, watchMethod, resumedWatch(true))
-				require.Zero(t, c.awaitResets())
-			})
-		})
-	}
-}
-
-func TestResetWatches_CountsPromptRetryFromLaterRevision(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := New(Config{Inspect: inspectNone})
-		c := newStalledConn(t, p)
-		p.ResetWatches(anyWatch)
-		time.Sleep(ResetDelay)
-		for i := range uint32(2 * maxResetRounds) {
-			request := resumedWatch(false)
-			request.GetCreateRequest().StartRevision += int64(i)
-			c.call(1+2*i, watchMethod, request)
-			time.Sleep(time.Millisecond)
-		}
-		require.Equal(t, maxResetRounds, c.awaitResets())
-	})
-}
-
-func TestResetWatches_IgnoresListFromBeforeLatestReset(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := New(Config{Inspect: inspectNone})
-		c := newStalledConn(t, p)
-		p.ResetWatches(anyWatch)
-		time.Sleep(time.Millisecond)
-		c.call(1, rangeMethod, &etcdserverpb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("c")})
-		time.Sleep(time.Millisecond)
-
-		p.ResetWatches(anyWatch)
-		c.call(3, watchMethod, resumedWatch(false))
-		require.Equal(t, 1, c.awaitResets())
-	})
-}
-
-func TestResetWatches_EndsOnlySelectedWatches(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := New(Config{Inspect: inspectNone})
-		c := newStalledConn(t, p)
-		c.call(1, watchMethod, resumedWatch(false))
-		c.call(3, watchMethod, resumedWatch(true))
-		p.ResetWatches(func(w inspect.Watch) bool { return w.IsKubernetes })
-		c.call(5, watchMethod, resumedWatch(false))
-		c.call(7, watchMethod, resumedWatch(true))
-
-		c.awaitResets()
-		require.Equal(t, []string{"3 200 application/grpc 11", "7 200 application/grpc 11"}, c.takeFrames(t))
-	})
-}
-
-func TestResetWatches_LeavesNewWatchThatStartsAtPresent(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := New(Config{Inspect: inspectNone})
-		c := newStalledConn(t, p)
-		p.ResetWatches(anyWatch)
-		request := resumedWatch(true)
-		request.GetCreateRequest().StartRevision = 0
-		c.call(1, watchMethod, request)
-		require.Zero(t, c.awaitResets())
-	})
-}
-
-func TestResetWatches_IsPendingUntilWatchHasEnded(t *testing.T) {
+func TestAbort_WaitsForEndOfMessage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Inspect: inspectNone})
 		c := newScriptedConn(t, p)
 		c.startWatch()
 		c.respond(1, messageStart)
-		p.ResetWatches(anyWatch)
+		abortCalls(p, 1)
 		time.Sleep(time.Minute)
-		if !p.IsResetting() {
-			t.Error("the reset is over, although the watch is open")
-		}
+		require.NotContains(t, c.received.String(), compactedTrailers)
 		c.respond(1, messageEnd)
-		if p.IsResetting() {
-			t.Error("the reset is pending, although the watch has ended")
-		}
+		require.Contains(t, c.received.String(), compactedTrailers)
 	})
 }
 
 // A defragmenting member sends no response headers for a new watch.
-func TestResetWatches_EndsWatchWithoutResponseHeaders(t *testing.T) {
+func TestAbort_EndsWatchWithoutResponseHeaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Inspect: inspectNone})
 		c := newStalledConn(t, p, watchMethod)
-		p.ResetWatches(anyWatch)
-		time.Sleep(time.Minute)
+		abortCalls(p, 1)
+		time.Sleep(abortDelay - time.Millisecond)
+		require.Empty(t, c.takeFrames(t))
+		time.Sleep(time.Millisecond)
 		require.Equal(t, []string{"1 200 application/grpc 11"}, c.takeFrames(t))
-		require.False(t, p.IsResetting())
 	})
 }
 
-func TestResetWatches_IsPendingWhileClientsReconnect(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := New(Config{Inspect: inspectNone})
-		p.ResetWatches(anyWatch)
-		time.Sleep(reconnectTime - time.Second)
-		require.True(t, p.IsResetting())
-		time.Sleep(time.Second)
-		require.False(t, p.IsResetting())
-	})
-}
-
-func TestResetWatches_DoesNotSplitHeaderBlockOfAnotherStream(t *testing.T) {
+func TestAbort_DoesNotSplitHeaderBlockOfAnotherStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Inspect: inspectNone})
 		c := newScriptedConn(t, p)
@@ -318,7 +176,7 @@ func TestResetWatches_DoesNotSplitHeaderBlockOfAnotherStream(t *testing.T) {
 		c.request(3, keepAliveMethod)
 		c.responses.header(3, ":status", "200")
 		_, _ = c.member.Write(c.responses.Next(frameHeaderLen + 1)) // the first of the block's two frames
-		p.ResetWatches(anyWatch)
+		abortCalls(p, 1)
 		time.Sleep(time.Minute)
 		require.NotContains(t, c.received.String(), compactedTrailers)
 
@@ -328,49 +186,22 @@ func TestResetWatches_DoesNotSplitHeaderBlockOfAnotherStream(t *testing.T) {
 	})
 }
 
-func TestResetWatches_ReportsClientWithoutTap(t *testing.T) {
+func TestAbort_IsReportedAsImpossibleIfTapFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		failures := make(chan Client, 10)
-		p := New(Config{OnResetFailure: func(c Client) { failures <- c }})
-		newScriptedConn(t, p).startWatch()
-		p.ResetWatches(anyWatch)
-		time.Sleep(time.Minute)
-		if len(failures) != 1 {
-			t.Errorf("%d failures were reported, want 1", len(failures))
-		}
-		require.False(t, p.IsResetting())
-	})
-}
-
-func TestResetWatches_ReportsClientWhoseTapFailsDuringReset(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		failures := make(chan Client, 10)
-		p := New(Config{Inspect: inspectNone, OnResetFailure: func(c Client) { failures <- c }})
-		c := newScriptedConn(t, p)
+		var numFailures atomic.Int64
+		detector := shadow.New(shadow.Config{
+			OnResetFailure: func(Client) { numFailures.Add(1) }, Registerer: prometheus.NewRegistry(),
+		}, cluster.NewTracker(cluster.Config{}))
+		c := newScriptedConn(t, New(Config{Inspect: decodeWith(detector)}))
 		c.startWatch()
 		c.respond(1, messageStart)
-		p.ResetWatches(anyWatch)
+		detector.Resetter().Begin(reset.All)
 		time.Sleep(time.Minute)
-		require.Empty(t, failures)
+		require.Zero(t, numFailures.Load())
 
 		c.request(2, watchMethod) // a client must not use an even stream ID
-		c.respond(1, messageEnd)
-		require.Len(t, failures, 1)
-		require.False(t, p.IsResetting())
-	})
-}
-
-// A later fence, such as that of an unreachable member, must not make clients reload their caches.
-func TestResetWatches_IsNotRevivedByLaterFence(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t, 1)
-		close(c.closable)
-		c.ResetWatches(anyWatch)
-		time.Sleep(time.Minute)
-		c.setAction(endpoint.Close)
-		require.Empty(t, c.openAfter(0))
-		require.Zero(t, c.NumFenced())
-		require.False(t, c.IsResetting())
+		require.EqualValues(t, 1, numFailures.Load())
+		require.False(t, detector.Resetter().IsResetting())
 	})
 }
 
@@ -401,9 +232,9 @@ func addRandomResponses(s *frameScript, rng *rand.Rand, sizes []byte) map[uint32
 	return boundaries
 }
 
-// Wherever a reset and a GOAWAY meet the member's bytes, the client receives all of those
+// Wherever an abort and a GOAWAY meet the member's bytes, the client receives all of those
 // bytes, and one valid end of each watch.
-func FuzzResetWatches(f *testing.F) {
+func FuzzAbort(f *testing.F) {
 	for seed := range uint64(50) {
 		f.Add(seed, []byte{0, 1, 200, 7, 64, 255, 30, 0})
 	}
@@ -418,8 +249,8 @@ func FuzzResetWatches(f *testing.F) {
 			sent := bytes.Clone(c.responses.Bytes())
 
 			_, _ = c.member.Write(c.responses.Next(1 + rng.IntN(len(sent))))
-			p.ResetWatches(anyWatch)
-			time.Sleep(ResetDelay)
+			abortCalls(p, 1, 5)
+			time.Sleep(abortDelay)
 			if rng.IntN(2) == 0 {
 				p.openConns()[0].drain(stateDraining)
 			}
