@@ -1,7 +1,7 @@
 package proxy
 
-// This file holds the calls that the proxy is going to end on behalf of the member. See "Transparency" in
-// docs/design/guarantees.md.
+// This file holds the calls that the proxy is going to end on behalf of the member: those that the shadow aborts
+// or refuses, and those that a drain moves. See "Transparency" in docs/design/guarantees.md.
 
 import (
 	"maps"
@@ -32,6 +32,24 @@ type abortQueue struct {
 func (q *abortQueue) add(id uint32, e inspect.Ending) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	q.addLocked(id, e)
+}
+
+// addUnlessBusy queues the calls with e, unless a call is waiting for another status.
+func (q *abortQueue) addUnlessBusy(ids []uint32, e inspect.Ending) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, pending := range q.byCall {
+		if pending.Status != e.Status {
+			return
+		}
+	}
+	for _, id := range ids {
+		q.addLocked(id, e)
+	}
+}
+
+func (q *abortQueue) addLocked(id uint32, e inspect.Ending) {
 	if q.byCall == nil {
 		q.byCall = map[uint32]inspect.Ending{}
 	}

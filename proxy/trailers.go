@@ -4,7 +4,9 @@ package proxy
 
 import (
 	"bytes"
+	"encoding/json"
 	"maps"
+	"net/http"
 	"slices"
 	"strconv"
 	"sync"
@@ -12,6 +14,7 @@ import (
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc/codes"
 
 	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
@@ -20,26 +23,25 @@ import (
 // in the static table, so the block leaves the client's dynamic table unchanged.
 const responseHeaders = "\x88" + "\x00\x0ccontent-type\x10application/grpc"
 
-// endCalls ends each of the streams that can end at the current position with the given trailers. It
-// cancels those streams on the member, and returns the frames for the client. remaining lists the other
-// streams that are still open. Only copyToClient may call it.
-func (c *conn) endCalls(streamIDs []uint32, trailers string) (frames []byte, remaining []uint32) {
-	var buffer bytes.Buffer
-	framer := http2.NewFramer(&buffer, nil) // it cannot fail, because it writes to memory and the IDs are valid
-	for _, id := range streamIDs {
+// takeTrailers returns the frames that end each of the due calls that can end at the current position, and cancels
+// those calls on the member. The other calls stay due. Only copyToClient may call it.
+func (c *conn) takeTrailers(due map[uint32]inspect.Ending) []byte {
+	var frames bytes.Buffer
+	framer := http2.NewFramer(&frames, nil) // it cannot fail, because it writes to memory and the IDs are valid
+	for _, id := range slices.Sorted(maps.Keys(due)) {
 		canEnd, isOpen := c.tap.CanEndCall(id)
+		if canEnd || !isOpen {
+			c.aborts.remove(id)
+		}
 		if !canEnd {
-			if isOpen {
-				remaining = append(remaining, id)
-			}
 			continue
 		}
 
-		block := trailers
+		block := encodeTrailers(due[id].Status)
 		if !c.tap.HasResponseStarted(id) {
 			// A defragmenting member sends no headers for a new call. gRPC calls a response that has
 			// its headers and trailers in one block Trailers-Only.
-			block = responseHeaders + trailers
+			block = responseHeaders + block
 		}
 		_ = framer.WriteHeaders(http2.HeadersFrameParam{
 			StreamID: id, BlockFragment: []byte(block), EndStream: true, EndHeaders: true,
@@ -50,19 +52,7 @@ func (c *conn) endCalls(streamIDs []uint32, trailers string) (frames []byte, rem
 		_ = framer.WriteRSTStream(id, http2.ErrCodeNo)
 		c.cancelOnMember(id)
 	}
-	return buffer.Bytes(), remaining
-}
-
-// takeTrailers returns the frames that end each of the due calls that can end at the current position. The other
-// calls stay due.
-func (c *conn) takeTrailers(due map[uint32]inspect.Ending) (frames []byte) {
-	for _, id := range slices.Sorted(maps.Keys(due)) {
-		ending, remaining := c.endCalls([]uint32{id}, encodeTrailers(due[id].Status))
-		if frames = append(frames, ending...); len(remaining) == 0 {
-			c.aborts.remove(id)
-		}
-	}
-	return frames
+	return frames.Bytes()
 }
 
 // encodeTrailers returns the HPACK header block of a status. The member never sees this block, so its fields are
@@ -75,10 +65,15 @@ func encodeTrailers(s inspect.Status) string {
 	return block.String()
 }
 
-// takeWatchEnding returns the last bytes of an HTTP/1.1 connection whose watch is due, or nil if there is
-// no such watch or it cannot end at the current position.
-func (c *conn) takeWatchEnding() []byte {
+// takeLastBytes returns the bytes that end a due call, and with it the HTTP/1.1 connection. It returns nil if no
+// call can end at the current position.
+func (c *conn) takeLastBytes() []byte {
 	for id, e := range c.aborts.due() {
+		if e.LastMessage == nil {
+			c.aborts.remove(id)
+			return errorResponse(e.Status) // the request was refused, so no response has begun
+		}
+
 		ending, isOpen := c.tap.StreamEnding(id, e.LastMessage)
 		if !isOpen || ending != nil {
 			c.aborts.remove(id)
@@ -88,6 +83,16 @@ func (c *conn) takeWatchEnding() []byte {
 		}
 	}
 	return nil
+}
+
+// errorResponse returns the gateway's response for a status. Its body has the fields of all versions of etcd.
+func errorResponse(s inspect.Status) []byte {
+	body, _ := json.Marshal(map[string]any{"code": int(s.Code), "error": s.Message, "message": s.Message})
+	status := http.StatusBadRequest
+	if s.Code == codes.PermissionDenied {
+		status = http.StatusForbidden
+	}
+	return lastResponse(status, "application/json", string(body))
 }
 
 // A cancelQueue holds the RST_STREAM frames that have yet to be sent to the member. The zero value is
