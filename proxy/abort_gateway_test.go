@@ -30,7 +30,7 @@ func compactedAt(revision string) string {
 }
 
 // resumeGatewayWatch returns a connection whose watch has been created, and what the member has sent on it.
-func resumeGatewayWatch(g *pipeGateway, ip net.IP) (c *http1Conn, sent string) {
+func resumeGatewayWatch(g *pipeGateway, ip net.IP) (c *gatewayConn, sent string) {
 	c, sent = g.connect(ip), streamHeader+bodyChunk(watchCreated)
 	c.send(c.client, gatewayRequest("watch", resumedWatchBody))
 	c.send(c.member, sent)

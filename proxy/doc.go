@@ -25,8 +25,8 @@
 //   - A [Gate] can delay or withhold responses, as --wait-for-majority requires.
 //   - To drain a connection is to make its client reconnect without failing the requests in flight.
 //     The drainer waits at most seven seconds for those requests before it closes the connection.
-//   - A watch reset ends Watch streams with a compaction error, so that clients reload caches that
-//     may be wrong. It is unrelated to a TCP reset.
+//   - To abort a call is to end it on behalf of the member, with a status. The shadow does that to reset a watch.
+//     It can also hold a request, and refuse it. See [inspect.Control].
 //   - A connection is exempt from eviction once its client has presented a valid certificate or
 //     received a response.
 //   - A rejection is any connection that the proxy turns away, and is counted in a metric. A
@@ -40,7 +40,8 @@
 //  2. The proxy completes the TLS handshake, waits for the client's first bytes, and dials the
 //     endpoints in order of priority (dial.go). Plaintext HTTP/1.1 requests must first pass a
 //     filter that keeps web pages out (requestfilter.go).
-//  3. Two goroutines relay the bytes (relay.go). copyToMember shows each chunk to the tap before
+//  3. Two goroutines relay the bytes (relay.go), through the connection's protocol (http1_conn.go,
+//     http2_conn.go). copyToMember shows each chunk to the tap before
 //     forwarding it, so a response is never observed before its request.
 //  4. If the member's restart check is pending, copyToClient holds the member's first bytes for up to
 //     [MaxRestartCheckWait] (restartcheck.go).
@@ -48,16 +49,18 @@
 //     tap goes first, and the write waits for up to [MaxHold] (gate.go).
 //  6. Either side closes the connection, or [Proxy.RunDrainer] (drain.go) or [Proxy.Shutdown]
 //     (shutdown.go) drains it. An HTTP/2 client is sent a GOAWAY, and an HTTP/1.1 connection is
-//     closed together with a response. A request tracker (http2.go, http1.go) finds a safe moment
+//     closed together with a response. The protocol's tracker finds a safe moment
 //     for both, and close.go defines the stages of closing.
 //
-// # Inserting frames
+// # Ending a call
 //
-// The proxy inserts frames for only two purposes: a GOAWAY to drain a connection, and trailers to end
-// a call. Trailers end the watches and unanswered reads of a client that is waiting on a drained
-// connection (drain.go), carry out a watch reset (reset.go), or answer a transaction that would damage
-// its member (screen.go). Both sides then get an RST_STREAM
-// (trailers.go). No inserted frame may split another, so once relaying has started, only copyToClient
-// writes to the client. Other goroutines record what they want inserted, and then interrupt
-// copyToClient's read with wakeCopyToClient.
+// The proxy inserts bytes for only two purposes: a GOAWAY to drain a connection, and the end of a call. Every
+// such call goes through one queue (abort.go): a watch that the shadow aborts, a request that it refuses
+// (hold.go), and the watches and unanswered reads of a client that is waiting on a drained connection (drain.go).
+// In HTTP/2, the client gets trailers, and both sides an RST_STREAM (http2_abort.go). In HTTP/1.1, the connection
+// ends with a last message or response (http1_conn.go).
+//
+// Nothing inserted may split a frame or a message, so once relaying has started, only copyToClient writes to the
+// client. Other goroutines record what they want inserted, and then interrupt copyToClient's read with
+// wakeCopyToClient.
 package proxy

@@ -15,15 +15,7 @@ func (p *Proxy) exemptFromEviction(c *conn) {
 // called after the request tracker has seen bytes from the member and before they are written, so
 // that c is already exempt when the client receives its first response.
 func (c *conn) exemptIfResponded() {
-	if !c.isExempt && c.hasResponse() {
+	if !c.isExempt && c.protocol.hasResponse() {
 		c.proxy.exemptFromEviction(c)
 	}
-}
-
-// hasResponse reports whether the member has responded to a request of the client.
-func (c *conn) hasResponse() bool {
-	if c.http2 != nil {
-		return c.http2.hasResponse()
-	}
-	return c.http1.hasResponse()
 }

@@ -130,7 +130,7 @@ func (p *Proxy) reportMemberRefusal(c *conn, err error) {
 				"endpoint", c.endpoint, "error", err,
 				"hint", "check that etcd trusts the certificate in --cert and --key")
 		}
-	case c.http2 != nil && !c.clientHasEnded.Load():
+	case c.protocol.isHTTP2() && !c.clientHasEnded.Load():
 		// The client has sent a valid preface, and is still waiting for the member's settings.
 		p.recordRejection(c, reasonNoMember,
 			fmt.Errorf("%s ended the connection without a response: %w", c.endpoint, err))

@@ -38,7 +38,7 @@ func (c *conn) writeThroughGate(b []byte) error {
 	case !mayRelay:
 		c.close()
 	default:
-		return c.writeToClient(b)
+		return c.protocol.writeToClient(b)
 	}
 	return net.ErrClosed
 }

@@ -137,7 +137,7 @@ func TestShutdown_WaitsForPartiallySentRequest(t *testing.T) {
 	conn := p.openConns()[0]
 	eventually(t, "the proxy to see the partial request", func() bool {
 		_, attached := conn.memberEndpoint()
-		return attached && !conn.isIdle()
+		return attached && !conn.protocol.isIdle()
 	})
 
 	shutdownErr := make(chan error, 1)

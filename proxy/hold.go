@@ -1,23 +1,15 @@
 package proxy
 
-// This file keeps a request from the member if its inspector refuses it, and answers the client instead.
-//
-// In HTTP/2, the member gets an RST_STREAM just before the frame that would complete the request. It then
-// discards that frame but still counts it, so flow control stays intact and the other calls go on. In
-// HTTP/1.1, the end of the request is dropped, and the connection ends with the error. Where neither is
-// possible, the connection is closed.
+// This file keeps a request from the member if its inspector refuses it, and answers the client instead. Each
+// protocol has its way to drop the request.
 
 import (
-	"bytes"
 	"context"
 	"errors"
-	"maps"
 	"net"
-	"slices"
-
-	"golang.org/x/net/http2"
 
 	"github.com/etcd-parallax/parallax/pkg/inspect"
+	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
 var errRequestRefused = errors.New("the request was refused")
@@ -33,61 +25,46 @@ func (c *conn) Hold(id uint32, verdict <-chan inspect.Status) {
 	c.held = append(c.held, heldRequest{id, verdict})
 }
 
-// screen waits up to [MaxHold] for the verdicts on the requests that end in b, and returns the bytes to
-// forward instead of b. before is the position in the client's HTTP/2 frames at the start of b. After an
-// error, nothing more may be forwarded.
-func (c *conn) screen(b []byte, before frameScanner) ([]byte, error) {
-	refused := c.awaitVerdicts(c.held)
-	c.held = nil
+// inspectRequest shows b, the client's next bytes, to the tap. It waits up to [MaxHold] for the verdicts on the
+// held requests that end in b, and returns the refusals by call. After an error, nothing more may be forwarded.
+//
+// The protocol's tracker must have seen b. The tap can cause a response, the trailers that end a watch, and the
+// tracker must never see a response before its request.
+func (c *conn) inspectRequest(b []byte) (refused map[uint32]inspect.Status, err error) {
+	c.feedTap(tap.ClientToServer, b)
+	if c.held == nil {
+		return nil, nil
+	}
+
+	refused, c.held = c.awaitVerdicts(c.held), nil
 	switch {
 	case c.state.Load() == stateClosed:
 		return nil, net.ErrClosed
 	case c.isFenced():
 		c.dropRequest()
 		return nil, net.ErrClosed
-	case len(refused) == 0:
-		return b, nil
 	}
-	if c.proxy.refusedLogLimiter.Allow() {
+	if len(refused) > 0 && c.proxy.refusedLogLimiter.Allow() {
 		c.proxy.cfg.Logger.Warn("refused a transaction that would make etcd diverge",
 			"client", c.accepted.RemoteAddr(), "common_name", c.identify().CommonName,
 			"hint", "the transaction writes, and has a read that fails, such as of a compacted revision "+
 				"(etcd issue 18667); fix the client, or upgrade to etcd 3.7")
 	}
+	return refused, nil
+}
 
-	// cuts maps each position in b at which to insert an RST_STREAM to its stream.
-	cuts, lastFrames := map[int]uint32{}, before.lastDataFrames(b)
-	for id := range refused {
-		isJSON := c.tap.Refuse(id)
-		offset, canCut := lastFrames[id]
-		canAnswer := canCut && !isJSON // the body of a gateway's error would disturb flow control
-		if c.http1 != nil {
-			canAnswer = c.tap.IsNextToAnswer(id)
-		}
-		if !canAnswer || c.tapDisabled.Load() {
-			c.close()
-			return nil, errRequestRefused
-		}
-		cuts[offset] = id
+// answerRefused has copyToClient send the errors of the refused requests. If that is impossible, it closes the
+// connection instead, and fails.
+func (c *conn) answerRefused(refused map[uint32]inspect.Status, canAnswer bool) error {
+	if !canAnswer || c.tapDisabled.Load() {
+		c.close()
+		return errRequestRefused
 	}
-
-	// Queue the errors first. Some members answer the discarded frame with an error of their own.
 	for id, status := range refused {
 		c.aborts.add(id, inspect.Ending{Status: status})
 	}
 	c.wakeCopyToClient()
-	if c.http1 != nil {
-		return nil, errRequestRefused
-	}
-
-	var out bytes.Buffer
-	start := 0
-	for _, offset := range slices.Sorted(maps.Keys(cuts)) {
-		out.Write(b[start:offset])
-		_ = http2.NewFramer(&out, nil).WriteRSTStream(cuts[offset], http2.ErrCodeCancel) // it writes to memory
-		start = offset
-	}
-	return append(out.Bytes(), b[start:]...), nil
+	return nil
 }
 
 // awaitVerdicts returns the refusals by stream. A request whose verdict is late counts as accepted.

@@ -19,8 +19,8 @@ import (
 
 const (
 	txnMethod = "/etcdserverpb.KV/Txn"
-	// trialTime is how long a verdictInspector takes to decide.
-	trialTime = MaxHold / 10
+	// verdictTime is how long a verdictInspector takes to decide.
+	verdictTime = MaxHold / 10
 )
 
 var testRefusal = inspect.Status{Code: 11, Message: "compacted"}
@@ -46,14 +46,14 @@ func (v *verdictInspector) RequestData(data []byte, _ int, _ bool) {
 	v.control.Hold(v.id, verdict)
 	switch v.request {
 	case "accept.":
-		time.AfterFunc(trialTime, func() { close(verdict) })
+		time.AfterFunc(verdictTime, func() { close(verdict) })
 	case "refuse.":
-		time.AfterFunc(trialTime, func() { verdict <- testRefusal })
+		time.AfterFunc(verdictTime, func() { verdict <- testRefusal })
 	}
 }
 
-// A screenedConn is an HTTP/2 connection whose calls have a verdictInspector.
-type screenedConn struct {
+// A holdingConn is an HTTP/2 connection whose calls have a verdictInspector.
+type holdingConn struct {
 	*scriptedConn
 	proxy *Proxy
 	log   testutil.LogBuffer
@@ -61,8 +61,8 @@ type screenedConn struct {
 	preamble string
 }
 
-func newScreenedConn(t *testing.T) *screenedConn {
-	c := new(screenedConn)
+func newHoldingConn(t *testing.T) *holdingConn {
+	c := new(holdingConn)
 	c.proxy = New(Config{Inspect: inspectVerdicts, Logger: c.log.Logger()})
 	c.scriptedConn = newStalledConn(t, c.proxy)
 	synctest.Wait()
@@ -82,7 +82,7 @@ func txnFrames(id uint32, text string) (start, last string) {
 }
 
 // send writes each chunk, and returns all that the member has received after d.
-func (c *screenedConn) send(d time.Duration, chunks ...string) string {
+func (c *holdingConn) send(d time.Duration, chunks ...string) string {
 	for _, chunk := range chunks {
 		_, _ = io.WriteString(c.client, chunk)
 	}
@@ -95,11 +95,11 @@ func cancelFrame(id uint32) string { return rstStream(id, http2.ErrCodeCancel) }
 
 const refusedTrailers = " 200 application/grpc 11" // see takeFrames
 
-func TestScreen_ForwardsRequestThatIsNotRefused(t *testing.T) {
-	for text, wait := range map[string]time.Duration{"accept.": trialTime, "no verdict.": MaxHold} {
+func TestHold_ForwardsRequestThatIsNotRefused(t *testing.T) {
+	for text, wait := range map[string]time.Duration{"accept.": verdictTime, "no verdict.": MaxHold} {
 		t.Run(text, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newScreenedConn(t)
+				c := newHoldingConn(t)
 				start, last := txnFrames(1, text)
 				assert.Equal(t, start, c.send(wait-1, start, last))
 				assert.Equal(t, start+last, c.send(1))
@@ -109,12 +109,12 @@ func TestScreen_ForwardsRequestThatIsNotRefused(t *testing.T) {
 	}
 }
 
-func TestScreen_ResetsStreamBeforeLastDataFrame(t *testing.T) {
+func TestHold_ResetsStreamBeforeLastDataFrame(t *testing.T) {
 	start, last := txnFrames(1, "refuse.")
 	for split := range len(start) + 1 {
 		synctest.Test(t, func(t *testing.T) {
-			c := newScreenedConn(t)
-			got := c.send(trialTime, start[:split], start[split:]+last)
+			c := newHoldingConn(t)
+			got := c.send(verdictTime, start[:split], start[split:]+last)
 			require.Equal(t, start+cancelFrame(1)+last+cancelFrame(1), got, "split at byte %d", split)
 			assert.Equal(t, []string{"1" + refusedTrailers}, c.takeFrames(t))
 			assert.Contains(t, c.received.String(), rstStream(1, http2.ErrCodeNo))
@@ -126,9 +126,9 @@ func TestScreen_ResetsStreamBeforeLastDataFrame(t *testing.T) {
 	}
 }
 
-func TestScreen_RefusesSeveralRequestsInOneChunk(t *testing.T) {
+func TestHold_RefusesSeveralRequestsInOneChunk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		var chunk, want string
 		for i, text := range []string{"no verdict.", "refuse.", "accept.", "refuse.", "no verdict."} {
 			id := uint32(2*i + 1)
@@ -147,14 +147,14 @@ func TestScreen_RefusesSeveralRequestsInOneChunk(t *testing.T) {
 	})
 }
 
-func TestScreen_SplitsNoFrameOfMember(t *testing.T) {
+func TestHold_SplitsNoFrameOfMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		c.request(1, rangeMethod)
 		c.responses.header(1, ":status", "200")
 		_, _ = c.member.Write(c.responses.Next(1))
 		start, last := txnFrames(3, "refuse.")
-		c.send(trialTime, start+last)
+		c.send(verdictTime, start+last)
 
 		_ = c.responses.WriteData(1, false, heldMessage)
 		_, _ = c.responses.WriteTo(c.member)
@@ -162,28 +162,28 @@ func TestScreen_SplitsNoFrameOfMember(t *testing.T) {
 	})
 }
 
-func TestScreen_ClosesConnectionIfLastFrameBeganEarlier(t *testing.T) {
+func TestHold_ClosesConnectionIfLastFrameBeganEarlier(t *testing.T) {
 	start, last := txnFrames(1, "refuse.")
 	for split := 1; split < len(last); split++ {
 		synctest.Test(t, func(t *testing.T) {
-			c := newScreenedConn(t)
+			c := newHoldingConn(t)
 			assert.Equal(t, start+last[:split], c.send(MaxHold, start+last[:split], last[split:]))
 			assert.Empty(t, c.proxy.openConns(), "split at byte %d", split)
 		})
 	}
 }
 
-func TestScreen_ClosesConnectionOfGatewayCallOverHTTP2(t *testing.T) {
+func TestHold_ClosesConnectionOfGatewayCallOverHTTP2(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		c.requests.header(1, ":method", "POST", ":path", "/v3/kv/txn")
 		_ = c.requests.WriteData(1, true, []byte("refuse."))
-		assert.Empty(t, c.send(trialTime, c.requests.String()))
+		assert.Empty(t, c.send(verdictTime, c.requests.String()))
 		assert.Empty(t, c.proxy.openConns())
 	})
 }
 
-func TestScreen_AnswersHTTP1Request(t *testing.T) {
+func TestHold_AnswersHTTP1Request(t *testing.T) {
 	request := gatewayRequest("kv/txn", "refuse.")
 	for _, split := range []int{0, len(request) - len("refuse."), len(request) - 1} {
 		synctest.Test(t, func(t *testing.T) {
@@ -211,7 +211,7 @@ func TestScreen_AnswersHTTP1Request(t *testing.T) {
 }
 
 // The client would take the error for the response to its earlier request.
-func TestScreen_ClosesHTTP1ConnectionWithPipelinedRequest(t *testing.T) {
+func TestHold_ClosesHTTP1ConnectionWithPipelinedRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servePipeGateway(t, New(Config{Inspect: inspectVerdicts})).connect(firstIP)
 		earlier := gatewayRequest("kv/put", "{}")
@@ -224,22 +224,22 @@ func TestScreen_ClosesHTTP1ConnectionWithPipelinedRequest(t *testing.T) {
 	})
 }
 
-func TestScreen_AwaitsVerdictDuringShutdown(t *testing.T) {
+func TestHold_AwaitsVerdictDuringShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		start, last := txnFrames(1, "refuse.")
-		c.send(trialTime/2, start+last)
+		c.send(verdictTime/2, start+last)
 		go func() { _ = c.proxy.Shutdown(t.Context()) }()
 		assert.Contains(t, c.send(MaxHold), start+cancelFrame(1)+last)
 		assert.Contains(t, c.takeFrames(t), "1"+refusedTrailers)
 	})
 }
 
-func TestScreen_CloseDropsHeldRequest(t *testing.T) {
+func TestHold_CloseDropsHeldRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		start, last := txnFrames(1, "no verdict.")
-		c.send(trialTime, start, last)
+		c.send(verdictTime, start, last)
 		closedAt := time.Now()
 		c.proxy.Close()
 		assert.Zero(t, time.Since(closedAt))
@@ -247,24 +247,24 @@ func TestScreen_CloseDropsHeldRequest(t *testing.T) {
 	})
 }
 
-func TestScreen_FenceDropsHeldRequest(t *testing.T) {
+func TestHold_FenceDropsHeldRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		start, last := txnFrames(1, "accept.")
-		c.send(trialTime/2, start, last)
+		c.send(verdictTime/2, start, last)
 		require.True(t, c.proxy.openConns()[0].fence())
 		assert.Equal(t, start, c.send(MaxHold))
 	})
 }
 
 // Without a tap, the proxy cannot find a place for the error, and the client would wait forever.
-func TestScreen_ClosesConnectionIfTapHasFailed(t *testing.T) {
+func TestHold_ClosesConnectionIfTapHasFailed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newScreenedConn(t)
+		c := newHoldingConn(t)
 		start, last := txnFrames(1, "refuse.")
 		c.requests.header(3, "large", strings.Repeat("x", 12<<10))
 		c.requests.Truncate(100) // the tap fails at the header of the large frame
-		assert.Empty(t, c.send(trialTime, start+last+c.requests.String()))
+		assert.Empty(t, c.send(verdictTime, start+last+c.requests.String()))
 		assert.Empty(t, c.proxy.openConns())
 	})
 }

@@ -70,8 +70,8 @@ type connFromIP struct {
 
 func (c connFromIP) RemoteAddr() net.Addr { return &net.TCPAddr{IP: c.ip} }
 
-// An http1Conn is like a scriptedConn for HTTP/1.1.
-type http1Conn struct {
+// An gatewayConn is like a scriptedConn for HTTP/1.1.
+type gatewayConn struct {
 	t                          *testing.T
 	client, member             net.Conn
 	received, receivedByMember testutil.LogBuffer
@@ -79,13 +79,13 @@ type http1Conn struct {
 }
 
 // connect opens a connection, whose client must send something before the next one is opened.
-func (g *pipeGateway) connect(ip net.IP) *http1Conn {
+func (g *pipeGateway) connect(ip net.IP) *gatewayConn {
 	client, proxySide := net.Pipe()
 	member, proxyToMember := net.Pipe()
 	g.dials <- proxyToMember
 	g.listener.accepts <- acceptResult{conn: connFromIP{proxySide, ip}}
 
-	c := &http1Conn{t: g.t, client: client, member: member}
+	c := &gatewayConn{t: g.t, client: client, member: member}
 	go func() { _, _ = io.Copy(&c.received, client) }()
 	go func() {
 		_, _ = io.Copy(&c.receivedByMember, member)
@@ -95,7 +95,7 @@ func (g *pipeGateway) connect(ip net.IP) *http1Conn {
 }
 
 // send writes text to c.client or c.member, and waits for the proxy to handle it.
-func (c *http1Conn) send(from net.Conn, text string) {
+func (c *gatewayConn) send(from net.Conn, text string) {
 	c.t.Helper()
 	if _, err := io.WriteString(from, text); err != nil {
 		c.t.Fatal(err)
@@ -104,7 +104,7 @@ func (c *http1Conn) send(from net.Conn, text string) {
 }
 
 // close disconnects the client and the member, and waits for the proxy to notice.
-func (c *http1Conn) close() {
+func (c *gatewayConn) close() {
 	_, _ = c.client.Close(), c.member.Close()
 	synctest.Wait()
 }

@@ -1,10 +1,6 @@
 package proxy
 
 import (
-	"bytes"
-	"io"
-	"net/http"
-	"strings"
 	"sync"
 	"time"
 
@@ -87,16 +83,4 @@ func (t *http1Tracker) isIdle() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return !t.clientSentLast && (!t.awaitingResponse || time.Since(t.lastWriteAt) >= http1WatchPause)
-}
-
-// lastResponse returns an HTTP/1.1 response of the proxy's own, after which the connection must be closed.
-func lastResponse(status int, contentType, body string) []byte {
-	response := http.Response{
-		StatusCode: status, ProtoMajor: 1, ProtoMinor: 1, Close: true,
-		Header: http.Header{"Content-Type": {contentType}}, ContentLength: int64(len(body)),
-		Body: io.NopCloser(strings.NewReader(body)),
-	}
-	var b bytes.Buffer
-	_ = response.Write(&b) // writing to memory cannot fail
-	return b.Bytes()
 }

@@ -17,7 +17,7 @@ func rstStream(id uint32, code http2.ErrCode) string {
 	return frame.String()
 }
 
-func TestEndCalls_CancelsCallOnMember(t *testing.T) {
+func TestAbort_CancelsCallOnMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Inspect: inspectNone})
 		c := newStalledConn(t, p, watchMethod, "/etcdserverpb.KV/Put")
@@ -29,7 +29,7 @@ func TestEndCalls_CancelsCallOnMember(t *testing.T) {
 	})
 }
 
-func TestEndCalls_SplitsNoFrameOfClient(t *testing.T) {
+func TestAbort_SplitsNoFrameOfClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Inspect: inspectNone})
 		c := newStalledConn(t, p, watchMethod)

@@ -13,16 +13,6 @@ import (
 	"github.com/etcd-parallax/parallax/proxy/tap"
 )
 
-// goAwayFrame instructs the client to open no new streams on the connection. Its last stream ID is
-// the maximum, so no request that was already sent is refused. A server sends the same frame to
-// start a graceful shutdown (RFC 9113, Section 6.8).
-const goAwayFrame = "\x00\x00\x08" + // payload length
-	"\x07" + // type: GOAWAY
-	"\x00" + // flags
-	"\x00\x00\x00\x00" + // stream ID
-	"\x7f\xff\xff\xff" + // last stream ID
-	"\x00\x00\x00\x00" // error code: NO_ERROR
-
 // frameHeaderLen is the size of an HTTP/2 frame header: a 3-byte payload length, the type, the
 // flags and a 4-byte stream ID (RFC 9113, Section 4.1).
 const frameHeaderLen = 9

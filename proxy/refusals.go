@@ -114,7 +114,7 @@ func (l *admissionLog) recordAdmission() {
 // recordRelay notes that a client is being served, provided that c has had a response. All
 // connections call it for every chunk, so it writes the shared flag only if it needs to change.
 func (l *admissionLog) recordRelay(c *conn) {
-	if !l.hasServed.Load() && c.hasResponse() {
+	if !l.hasServed.Load() && c.protocol.hasResponse() {
 		l.hasServed.Store(true)
 	}
 }

@@ -204,7 +204,7 @@ func (c *conn) waitUntilChecked(deadline time.Time) string {
 			hasPassed := func(ep endpoint.Endpoint) bool {
 				return routes.RestartChecks[ep] == endpoint.RestartCheckPassed
 			}
-			if c.http2 != nil && len(routes.Priority) > 0 && slices.ContainsFunc(routes.Priority[0], hasPassed) {
+			if c.protocol.isHTTP2() && len(routes.Priority) > 0 && slices.ContainsFunc(routes.Priority[0], hasPassed) {
 				return waitClosed
 			}
 			return waitUnchecked

@@ -89,7 +89,8 @@ func (h *holder) Hold(_ uint32, verdict <-chan inspect.Status) { h.verdict = ver
 func (f *fixture) check(txn proto.Message) (refusal inspect.Status, wasHeld bool) {
 	var h holder
 	call := inspect.Call{Method: pb.KV_Txn_FullMethodName}
-	f.StartCall(call, inspect.Conn{Endpoint: f.endpoint, Control: &h}).OnRequest(decode.Request{Message: txn, Token: "client"})
+	conn := inspect.Conn{Endpoint: f.endpoint, Control: &h}
+	f.StartCall(call, conn).OnRequest(decode.Request{Message: txn, Token: "client"})
 	if h.verdict == nil {
 		return inspect.Status{}, false
 	}

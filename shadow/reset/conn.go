@@ -163,7 +163,8 @@ func (c *Conn) abort(s *stream, r *reset, cause keyspan.Span) {
 	case !s.isEnding:
 		s.isEnding = true
 		c.numEnding++
-		c.info.Control.Abort(s.id, inspect.Ending{Status: compacted, At: r.beganAt.Add(Delay), LastMessage: s.lastMessage})
+		ending := inspect.Ending{Status: compacted, At: r.beganAt.Add(Delay), LastMessage: s.lastMessage}
+		c.info.Control.Abort(s.id, ending)
 	}
 }
 

@@ -89,7 +89,8 @@ func resumed(asksForPrevious bool) *pb.WatchCreateRequest {
 }
 
 func requestFor(create *pb.WatchCreateRequest) decode.Request {
-	return decode.Request{Message: &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}}
+	request := &pb.WatchRequest_CreateRequest{CreateRequest: create}
+	return decode.Request{Message: &pb.WatchRequest{RequestUnion: request}}
 }
 
 func (c *client) watch(create *pb.WatchCreateRequest) uint32 {
