@@ -11,12 +11,12 @@ import (
 
 // checkReadOnly returns an error unless method is one of the reads that Parallax uses. Txn and
 // Alarm can either read or write, depending on the request: Txn is allowed only for a batch of
-// reads or a [Trial], and Alarm never is. Authenticate appends an entry to the raft log, but changes no data.
+// reads or a [Preflight], and Alarm never is. Authenticate appends an entry to the raft log, but changes no data.
 // req is nil for a stream.
 func checkReadOnly(method string, req any) error {
 	switch method {
 	case pb.KV_Txn_FullMethodName:
-		if txn, ok := req.(*pb.TxnRequest); ok && (isReadBatch(txn) || isTrial(txn)) {
+		if txn, ok := req.(*pb.TxnRequest); ok && (isReadBatch(txn) || isPreflight(txn)) {
 			return nil
 		}
 	case grpc_health_v1.Health_Check_FullMethodName,
@@ -50,9 +50,9 @@ func isReadBatch(txn *pb.TxnRequest) bool {
 	return true
 }
 
-// isTrial reports whether txn has one or more operations, all of which only count keys. etcd serves
+// isPreflight reports whether txn has one or more operations, all of which only count keys. etcd serves
 // such a transaction without the raft log. It would not if there were a nested transaction.
-func isTrial(txn *pb.TxnRequest) bool {
+func isPreflight(txn *pb.TxnRequest) bool {
 	ops := slices.Concat(txn.GetSuccess(), txn.GetFailure())
 	return len(ops) > 0 && !slices.ContainsFunc(ops, func(op *pb.RequestOp) bool {
 		return !op.GetRequestRange().GetCountOnly()

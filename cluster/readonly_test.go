@@ -75,7 +75,7 @@ func TestConn_RefusesAllMethodsExceptReads(t *testing.T) {
 	}
 }
 
-func TestConn_RefusesAllTransactionsExceptReadBatchesAndTrials(t *testing.T) {
+func TestConn_RefusesAllTransactionsExceptReadBatchesAndPreflights(t *testing.T) {
 	fake := etcdtest.Start(t, 1, 7).Members[0]
 	conn := cluster.NewConnForTest(t, fake.Endpoint())
 	kv := pb.NewKVClient(conn)
@@ -104,8 +104,8 @@ func TestConn_RefusesAllTransactionsExceptReadBatchesAndTrials(t *testing.T) {
 		"range of keys":     rangeOp(&pb.RangeRequest{Key: key, RangeEnd: key, Revision: 7, Serializable: true}),
 	} {
 		refused[name] = &pb.TxnRequest{Success: []*pb.RequestOp{valid[0], op}}
-		refused["trial with "+name] = &pb.TxnRequest{Success: []*pb.RequestOp{count, op}}
-		refused["failure branch of trial with "+name] = &pb.TxnRequest{
+		refused["preflight with "+name] = &pb.TxnRequest{Success: []*pb.RequestOp{count, op}}
+		refused["failure branch of preflight with "+name] = &pb.TxnRequest{
 			Success: []*pb.RequestOp{count}, Failure: []*pb.RequestOp{op},
 		}
 	}
@@ -118,11 +118,11 @@ func TestConn_RefusesAllTransactionsExceptReadBatchesAndTrials(t *testing.T) {
 	if _, err := kv.Txn(t.Context(), &pb.TxnRequest{Success: valid}); err != nil {
 		t.Errorf("a batch of reads failed: %v", err)
 	}
-	trial := &pb.TxnRequest{Compare: []*pb.Compare{{Key: key}}, Failure: []*pb.RequestOp{count}}
-	if _, err := kv.Txn(t.Context(), trial); err != nil {
-		t.Errorf("a trial failed: %v", err)
+	preflight := &pb.TxnRequest{Compare: []*pb.Compare{{Key: key}}, Failure: []*pb.RequestOp{count}}
+	if _, err := kv.Txn(t.Context(), preflight); err != nil {
+		t.Errorf("a preflight failed: %v", err)
 	}
 	if n := numCalls(fake, pb.KV_Txn_FullMethodName); n != 2 {
-		t.Errorf("the member received %d transactions, want only the batch of reads and the trial", n)
+		t.Errorf("the member received %d transactions, want only the batch of reads and the preflight", n)
 	}
 }

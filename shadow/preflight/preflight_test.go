@@ -97,7 +97,7 @@ func (f *fixture) check(txn proto.Message) (refusal inspect.Status, wasHeld bool
 	return <-h.verdict, true
 }
 
-func (f *fixture) numTrials() (counts []int) {
+func (f *fixture) numPreflights() (counts []int) {
 	for _, fake := range f.fakes {
 		fake.Update(func(m *etcdtest.Member) { counts = append(counts, m.CallCounts[pb.KV_Txn_FullMethodName]) })
 	}
@@ -132,7 +132,7 @@ func TestChecker_HoldsOnlyBranchThatWritesAndReadsAtRevision(t *testing.T) {
 
 func TestChecker_SendsComparisonsAndCountsWithClientsToken(t *testing.T) {
 	compare := []*pb.Compare{{Key: key, Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: key}}}
-	trial := func(isSerializable bool) *pb.TxnRequest {
+	preflight := func(isSerializable bool) *pb.TxnRequest {
 		count := func(revision int64) *pb.RequestOp {
 			return read(&pb.RangeRequest{
 				Key: key, RangeEnd: []byte("z"), Revision: revision, CountOnly: true, Serializable: isSerializable,
@@ -141,21 +141,21 @@ func TestChecker_SendsComparisonsAndCountsWithClientsToken(t *testing.T) {
 		return &pb.TxnRequest{Compare: compare, Success: ops{count(3), count(4)}, Failure: ops{count(5)}}
 	}
 	wanted := make(chan *pb.TxnRequest, 2)
-	wanted <- trial(true)
-	wanted <- trial(false)
+	wanted <- preflight(true)
+	wanted <- preflight(false)
 	close(wanted)
 
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(ctx context.Context, got *pb.TxnRequest) (*pb.TxnResponse, error) {
 			want := <-wanted
-			assert.True(t, proto.Equal(want, got), "got the trial {%v}, want {%v}", got, want)
+			assert.True(t, proto.Equal(want, got), "got the preflight {%v}, want {%v}", got, want)
 			assert.Equal(t, []string{"client"}, metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC))
 			return nil, rpctypes.ErrGRPCCompacted
 		})
 		f.check(&pb.TxnRequest{
 			Compare: compare, Success: ops{readAt(3), put, readAt(0), readAt(4)}, Failure: ops{del, readAt(5)},
 		})
-		assert.Equal(t, []int{0, 2, 0}, f.numTrials(), "only the client's member must be asked")
+		assert.Equal(t, []int{0, 2, 0}, f.numPreflights(), "only the client's member must be asked")
 	})
 }
 
@@ -188,7 +188,7 @@ func TestChecker_AcceptsIfMemberDoesNotAnswer(t *testing.T) {
 		start := time.Now()
 		got, _ := f.check(damaging)
 		assert.Zero(t, got)
-		assert.Equal(t, trialTimeout, time.Since(start))
+		assert.Equal(t, preflightTimeout, time.Since(start))
 		assert.Equal(t, 1, f.count(resultUntried))
 	})
 }
@@ -218,11 +218,11 @@ func TestChecker_ValidTransactionNeedsNoQuorum(t *testing.T) {
 			return &pb.TxnResponse{}, nil
 		})
 		f.check(damaging)
-		assert.Equal(t, []int{0, 1, 0}, f.numTrials())
+		assert.Equal(t, []int{0, 1, 0}, f.numPreflights())
 	})
 }
 
-func TestChecker_LimitsTrialsInFlight(t *testing.T) {
+func TestChecker_LimitsPreflightsInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		proceed := make(chan struct{})
 		f := newFixture(t, func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
@@ -230,14 +230,14 @@ func TestChecker_LimitsTrialsInFlight(t *testing.T) {
 			return nil, rpctypes.ErrGRPCCompacted
 		})
 		var wg sync.WaitGroup
-		for range 2 * maxTrials {
+		for range 2 * maxPreflights {
 			wg.Go(func() { f.check(damaging) })
 		}
-		time.Sleep(trialTimeout / 2)
-		assert.Equal(t, []int{0, maxTrials, 0}, f.numTrials())
+		time.Sleep(preflightTimeout / 2)
+		assert.Equal(t, []int{0, maxPreflights, 0}, f.numPreflights())
 		close(proceed)
 		wg.Wait()
-		assert.Equal(t, 2*maxTrials, f.count(resultRefused))
+		assert.Equal(t, 2*maxPreflights, f.count(resultRefused))
 	})
 }
 
@@ -270,7 +270,7 @@ func TestChecker_TriesOnlyWhereNeededAndSafe(t *testing.T) {
 				if wasHeld {
 					assert.Equal(t, 1, f.count(tt.wantResult))
 				}
-				assert.Equal(t, tt.wantResult == resultRefused, slices.Max(f.numTrials()) > 0)
+				assert.Equal(t, tt.wantResult == resultRefused, slices.Max(f.numPreflights()) > 0)
 			})
 		})
 	}

@@ -15,14 +15,14 @@ import (
 	"github.com/etcd-parallax/parallax/internal/testutil/etcdtest"
 )
 
-func trialWithToken(token string) cluster.Trial {
-	return cluster.Trial{
+func preflightWithToken(token string) cluster.Preflight {
+	return cluster.Preflight{
 		Compare: []*pb.Compare{{Key: []byte("secret")}}, Token: token,
 		Success: []*pb.RangeRequest{{Key: []byte("a"), Revision: 1000}},
 	}
 }
 
-func TestTry_UsesOnlyClientsToken(t *testing.T) {
+func TestSendPreflight_UsesOnlyClientsToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fake, tracker, _ := startLoggedInTracker(t, func(m *etcdtest.Member) {
 			m.TxnFunc = func(ctx context.Context, _ *pb.TxnRequest) (*pb.TxnResponse, error) {
@@ -38,28 +38,28 @@ func TestTry_UsesOnlyClientsToken(t *testing.T) {
 			"valid": rpctypes.ErrGRPCFutureRev, "expired": rpctypes.ErrGRPCInvalidAuthToken,
 			"": rpctypes.ErrGRPCUserEmpty,
 		} {
-			err := tracker.Try(t.Context(), fake.Endpoint(), trialWithToken(token))
+			err := tracker.SendPreflight(t.Context(), fake.Endpoint(), preflightWithToken(token))
 			require.ErrorIs(t, err, want, "token %q", token)
 		}
-		assert.Equal(t, 3, numCalls(fake, pb.KV_Txn_FullMethodName), "a trial must not be repeated")
+		assert.Equal(t, 3, numCalls(fake, pb.KV_Txn_FullMethodName), "a preflight must not be repeated")
 		assert.Equal(t, 1, numLogins(fake), "a client's token must not cause a login")
 	})
 }
 
-func TestTry_IsSentOnlyIfSafe(t *testing.T) {
-	withoutCompare := trialWithToken("")
+func TestSendPreflight_IsSentOnlyIfSafe(t *testing.T) {
+	withoutCompare := preflightWithToken("")
 	withoutCompare.Compare = nil
 	for name, tt := range map[string]struct {
-		trial               cluster.Trial
+		preflight           cluster.Preflight
 		version             string
 		hasRelayCertificate bool
 		wantSent            int
 	}{
-		"shared certificate":            {trial: trialWithToken(""), wantSent: 1},
-		"own certificate":               {trial: trialWithToken(""), hasRelayCertificate: true},
-		"own certificate, and a token":  {trial: trialWithToken("t"), hasRelayCertificate: true, wantSent: 1},
-		"own certificate, no compare":   {trial: withoutCompare, hasRelayCertificate: true, wantSent: 1},
-		"failed read would crash 3.5.6": {trial: trialWithToken(""), version: "3.5.6"},
+		"shared certificate":            {preflight: preflightWithToken(""), wantSent: 1},
+		"own certificate":               {preflight: preflightWithToken(""), hasRelayCertificate: true},
+		"own certificate, and a token":  {preflight: preflightWithToken("t"), hasRelayCertificate: true, wantSent: 1},
+		"own certificate, no compare":   {preflight: withoutCompare, hasRelayCertificate: true, wantSent: 1},
+		"failed read would crash 3.5.6": {preflight: preflightWithToken(""), version: "3.5.6"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -74,7 +74,7 @@ func TestTry_IsSentOnlyIfSafe(t *testing.T) {
 				m := tracker.View().Members[0]
 				waitFor(t, "the member to be up", func() bool { return m.Liveness() == cluster.Up })
 
-				err := tracker.Try(t.Context(), fake.Endpoint(), tt.trial)
+				err := tracker.SendPreflight(t.Context(), fake.Endpoint(), tt.preflight)
 				require.Error(t, err)
 				assert.Equal(t, tt.wantSent, numCalls(fake, pb.KV_Txn_FullMethodName), "error: %v", err)
 			})
