@@ -44,12 +44,6 @@ func (c *conn) inspectRequest(b []byte) (refused map[uint32]inspect.Status, err 
 		c.dropRequest()
 		return nil, net.ErrClosed
 	}
-	if len(refused) > 0 && c.proxy.refusedLogLimiter.Allow() {
-		c.proxy.cfg.Logger.Warn("refused a transaction that would make etcd diverge",
-			"client", c.accepted.RemoteAddr(), "common_name", c.identify().CommonName,
-			"hint", "the transaction writes, and has a read that fails, such as of a compacted revision "+
-				"(etcd issue 18667); fix the client, or upgrade to etcd 3.7")
-	}
 	return refused, nil
 }
 

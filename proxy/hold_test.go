@@ -56,14 +56,13 @@ func (v *verdictInspector) RequestData(data []byte, _ int, _ bool) {
 type holdingConn struct {
 	*scriptedConn
 	proxy *Proxy
-	log   testutil.LogBuffer
 	// preamble is what the member has received before the first call.
 	preamble string
 }
 
 func newHoldingConn(t *testing.T) *holdingConn {
 	c := new(holdingConn)
-	c.proxy = New(Config{Inspect: inspectVerdicts, Logger: c.log.Logger()})
+	c.proxy = New(Config{Inspect: inspectVerdicts})
 	c.scriptedConn = newStalledConn(t, c.proxy)
 	synctest.Wait()
 	c.preamble = c.receivedByMember.String()
@@ -118,7 +117,6 @@ func TestHold_ResetsStreamBeforeLastDataFrame(t *testing.T) {
 			require.Equal(t, start+cancelFrame(1)+last+cancelFrame(1), got, "split at byte %d", split)
 			assert.Equal(t, []string{"1" + refusedTrailers}, c.takeFrames(t))
 			assert.Contains(t, c.received.String(), rstStream(1, http2.ErrCodeNo))
-			assert.Equal(t, 1, c.log.Count("refused a transaction"))
 
 			next, nextLast := txnFrames(3, "not held")
 			assert.Equal(t, got+next+nextLast, c.send(0, next+nextLast), "the connection must stay usable")

@@ -134,8 +134,12 @@ func (h *http1Conn) takeLastBytes() []byte {
 func errorResponse(s inspect.Status) []byte {
 	body, _ := json.Marshal(map[string]any{"code": int(s.Code), "error": s.Message, "message": s.Message})
 	status := http.StatusBadRequest
-	if s.Code == codes.PermissionDenied {
+	switch s.Code {
+	case codes.PermissionDenied:
 		status = http.StatusForbidden
+	case codes.Unavailable:
+		status = http.StatusServiceUnavailable
+	default:
 	}
 	return lastResponse(status, "application/json", string(body))
 }

@@ -1,6 +1,7 @@
 package tap
 
 import (
+	"cmp"
 	"math"
 	"net/http"
 	"strconv"
@@ -134,8 +135,10 @@ func (h *headerDecoder) onField(f hpack.HeaderField) {
 		h.grpcStatus = f.Value
 	case "grpc-timeout":
 		h.grpcTimeout = f.Value
-	case "token", "authorization":
-		h.token = f.Value // etcd accepts a token under either name
+	case "token", "grpc-metadata-token":
+		h.token = f.Value
+	case "authorization", "grpc-metadata-authorization":
+		h.token = cmp.Or(h.token, f.Value) // etcd accepts a token under this name too, but prefers the other
 	case ":status":
 		h.status = f.Value
 	}

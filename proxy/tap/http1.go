@@ -3,6 +3,7 @@ package tap
 // This file follows an HTTP/1.1 connection. Each gateway call gets a stream, as it would in HTTP/2.
 
 import (
+	"cmp"
 	"errors"
 	"net/http"
 
@@ -72,8 +73,11 @@ func (t *Tap) onRequestPart(part http1.Part) (reason FailureReason) {
 		p.sending = exchange{isHead: request.Method == http.MethodHead}
 		if request.Method == http.MethodPost && gatewayMethod(request.RequestURI) != "" {
 			p.sending.streamID = (t.highestStreamID+1)&maxStreamID | 1 // 1, 3, 5 and so on
-			reason = t.startCall(p.sending.streamID,
-				&headerFields{isPost: true, path: request.RequestURI, token: request.Header.Get("Authorization")})
+			// The gateway passes on the fields that begin with Grpc-Metadata-.
+			h := request.Header
+			token := cmp.Or(h.Get("Grpc-Metadata-Token"), h.Get("Authorization"), h.Get("Grpc-Metadata-Authorization"))
+			fields := &headerFields{isPost: true, path: request.RequestURI, token: token}
+			reason = t.startCall(p.sending.streamID, fields)
 		}
 		p.unanswered = append(p.unanswered, p.sending)
 	}

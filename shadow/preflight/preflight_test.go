@@ -2,8 +2,10 @@ package preflight
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.uber.org/goleak"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
@@ -58,6 +61,7 @@ type fixture struct {
 	fakes []*etcdtest.Member
 	// endpoint is where the client's connection is relayed to.
 	endpoint endpoint.Endpoint
+	token    string
 }
 
 func newFixture(t *testing.T, serve txnFunc) *fixture {
@@ -72,7 +76,8 @@ func newFixture(t *testing.T, serve txnFunc) *fixture {
 	wg.Go(func() { tracker.Run(t.Context()) })
 	t.Cleanup(wg.Wait)
 	awaitProbes()
-	return &fixture{New(tracker, nil, new(pause.Switch), nil), c.Members, c.Members[1].Endpoint()}
+	return &fixture{New(tracker, nil, new(pause.Switch), slog.New(slog.DiscardHandler), nil), c.Members,
+		c.Members[1].Endpoint(), "client"}
 }
 
 func awaitProbes() { time.Sleep(10 * time.Second) }
@@ -87,14 +92,23 @@ func (h *holder) Hold(_ uint32, verdict <-chan inspect.Status) { h.verdict = ver
 
 // check returns the verdict on txn, which is nil for a request that could not be decoded.
 func (f *fixture) check(txn proto.Message) (refusal inspect.Status, wasHeld bool) {
+	return f.checkAndEnd(txn, codes.OK)
+}
+
+// checkAndEnd is like check. If txn is forwarded, its member answers with code.
+func (f *fixture) checkAndEnd(txn proto.Message, code codes.Code) (refusal inspect.Status, wasHeld bool) {
 	var h holder
-	call := inspect.Call{Method: pb.KV_Txn_FullMethodName}
-	conn := inspect.Conn{Endpoint: f.endpoint, Control: &h}
-	f.StartCall(call, conn).OnRequest(decode.Request{Message: txn, Token: "client"})
-	if h.verdict == nil {
-		return inspect.Status{}, false
+	conn := &inspect.Conn{Endpoint: f.endpoint, Control: &h}
+	call := f.StartCall(inspect.Call{Method: pb.KV_Txn_FullMethodName}, conn)
+	call.OnRequest(decode.Request{Message: txn, Token: f.token})
+	if wasHeld = h.verdict != nil; wasHeld {
+		refusal = <-h.verdict
 	}
-	return <-h.verdict, true
+	if refusal.Code != codes.OK {
+		code = codes.Canceled
+	}
+	call.End(int(code), false)
+	return refusal, wasHeld
 }
 
 func (f *fixture) numPreflights() (counts []int) {
@@ -107,6 +121,7 @@ func (f *fixture) numPreflights() (counts []int) {
 func TestChecker_HoldsOnlyBranchThatWritesAndReadsAtRevision(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, nil)
+		f.token = ""
 		for name, tt := range map[string]struct {
 			txn  proto.Message
 			want bool
@@ -126,7 +141,7 @@ func TestChecker_HoldsOnlyBranchThatWritesAndReadsAtRevision(t *testing.T) {
 			_, wasHeld := f.check(tt.txn)
 			assert.Equal(t, tt.want, wasHeld, name)
 		}
-		assert.Nil(t, f.StartCall(inspect.Call{Method: pb.KV_Put_FullMethodName}, inspect.Conn{Control: &holder{}}))
+		assert.Nil(t, f.StartCall(inspect.Call{Method: pb.KV_Put_FullMethodName}, &inspect.Conn{Control: &holder{}}))
 	})
 }
 
@@ -153,7 +168,7 @@ func TestChecker_SendsComparisonsAndCountsWithClientsToken(t *testing.T) {
 			return nil, rpctypes.ErrGRPCCompacted
 		})
 		f.check(&pb.TxnRequest{
-			Compare: compare, Success: ops{readAt(3), put, readAt(0), readAt(4)}, Failure: ops{del, readAt(5)},
+			Compare: compare, Success: ops{readAt(3), put, readAt(4)}, Failure: ops{del, readAt(5)},
 		})
 		assert.Equal(t, []int{0, 2, 0}, f.numPreflights(), "only the client's member must be asked")
 	})
@@ -274,4 +289,66 @@ func TestChecker_TriesOnlyWhereNeededAndSafe(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestChecker_HoldsReadThatOnlyItsMemberCouldDeny(t *testing.T) {
+	compare, get := []*pb.Compare{{Key: key}}, read(&pb.RangeRequest{Key: key})
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, nil)
+		for name, tt := range map[string]struct {
+			txn  *pb.TxnRequest
+			want bool
+		}{
+			"same branch":      {&pb.TxnRequest{Success: ops{put, get}}, true},
+			"other branch":     {&pb.TxnRequest{Success: ops{put}, Failure: ops{get}}, true},
+			"lock":             {&pb.TxnRequest{Compare: compare, Success: ops{put, readAt(0)}}, true},
+			"compare-and-swap": {&pb.TxnRequest{Compare: compare, Success: ops{put}, Failure: ops{get}}, false},
+			"no write":         {&pb.TxnRequest{Success: ops{get}}, false},
+		} {
+			_, wasHeld := f.check(tt.txn)
+			assert.Equal(t, tt.want, wasHeld, name)
+		}
+	})
+}
+
+func TestChecker_RefusesRetryWhileLeaderOrMemberStalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var isMemberStalled atomic.Bool
+		f := newFixture(t, func(ctx context.Context, txn *pb.TxnRequest) (*pb.TxnResponse, error) {
+			if isMemberStalled.Load() || !txn.GetSuccess()[0].GetRequestRange().GetSerializable() {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			return nil, rpctypes.ErrGRPCCompacted
+		})
+		got, _ := f.check(damaging)
+		assert.Equal(t, codes.Unavailable, got.Code, "without a quorum")
+
+		isMemberStalled.Store(true)
+		got, _ = f.check(damaging)
+		assert.Equal(t, codes.Unavailable, got.Code, "without the member")
+		got, _ = f.check(&pb.TxnRequest{Success: ops{put, readAt(3)}})
+		assert.Zero(t, got, "another transaction")
+	})
+}
+
+func TestChecker_RefusesReadsAtRevisionOnlyWhileTheirDamageLasts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
+			return &pb.TxnResponse{}, nil
+		})
+		codeAfter := func(d time.Duration, membersDiffer bool, revision int64) codes.Code {
+			time.Sleep(d)
+			f.SetMembersDiffer(membersDiffer)
+			got, _ := f.check(&pb.TxnRequest{Success: ops{put, readAt(revision)}})
+			return got.Code
+		}
+		assert.Equal(t, codes.OK, codeAfter(0, true, 3), "during an unrelated incident")
+
+		f.checkAndEnd(damaging, codes.OutOfRange)
+		assert.Equal(t, codes.Unavailable, codeAfter(time.Second, false, 3), "before the damage is found")
+		assert.Equal(t, codes.Unavailable, codeAfter(time.Hour, true, 3))
+		assert.Equal(t, codes.OK, codeAfter(0, true, 0), "a lock")
+		assert.Equal(t, codes.OK, codeAfter(0, false, 3), "after the repair")
+	})
 }
