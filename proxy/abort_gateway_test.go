@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/shadow/reset"
 )
 
@@ -71,5 +72,24 @@ func TestAbort_EndsHTTP1WatchOnlyBetweenMessages(t *testing.T) {
 			c.send(c.member, event[i:i+1])
 		}
 		assert.Equal(t, sent+event+compactedAt("10"), c.received.String())
+	})
+}
+
+func TestDrainer_KeepsGatewayWatchOnStalledMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := New(Config{Inspect: newDecoder(false)})
+		g := servePipeGateway(t, p)
+		watch, _ := resumeGatewayWatch(g, firstIP)
+		list := g.connect(firstIP)
+		list.send(list.client, gatewayRequest("kv/range", listBody))
+
+		d := startAction(p, endpoint.Redirect)
+		for range forceCloseTicks {
+			time.Sleep(drainInterval)
+			d.tick()
+		}
+		synctest.Wait()
+		assert.False(t, watch.isMemberClosed.Load())
+		assert.True(t, list.isMemberClosed.Load())
 	})
 }
