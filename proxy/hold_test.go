@@ -44,7 +44,7 @@ func (v *verdictInspector) RequestData(data []byte, _ int, _ bool) {
 	}
 	verdict := make(chan inspect.Status, 1)
 	v.control.Hold(v.id, verdict)
-	switch v.request {
+	switch strings.TrimSpace(v.request) {
 	case "accept.":
 		time.AfterFunc(verdictTime, func() { close(verdict) })
 	case "refuse.":
@@ -160,15 +160,30 @@ func TestHold_SplitsNoFrameOfMember(t *testing.T) {
 	})
 }
 
-func TestHold_ClosesConnectionIfLastFrameBeganEarlier(t *testing.T) {
-	start, last := txnFrames(1, "refuse.")
-	for split := 1; split < len(last); split++ {
-		synctest.Test(t, func(t *testing.T) {
-			c := newHoldingConn(t)
-			assert.Equal(t, start+last[:split], c.send(MaxHold, start+last[:split], last[split:]))
-			assert.Empty(t, c.proxy.openConns(), "split at byte %d", split)
-		})
+// Over TLS, a full frame never fits into one record.
+func TestHold_KeepsLastFrameThatArrivesInParts(t *testing.T) {
+	for text, reset := range map[string]string{"refuse.": cancelFrame(1), "accept.": ""} {
+		start, last := txnFrames(1, text)
+		for split := 1; split < len(last); split++ {
+			synctest.Test(t, func(t *testing.T) {
+				c := newHoldingConn(t)
+				assert.Equal(t, start, c.send(MaxHold, start+last[:1], last[1:split]))
+				assert.Equal(t, start+reset+last+reset, c.send(MaxHold, last[split:]))
+				assert.Len(t, c.proxy.openConns(), 1, "split at byte %d", split)
+			})
+		}
 	}
+}
+
+func TestHold_ClosesConnectionIfLastFrameIsTooLongToKeep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newHoldingConn(t)
+		c.requests.header(1, ":path", txnMethod)
+		_ = c.requests.WriteData(1, true, grpcMessage([]byte(strings.Repeat(" ", 2*maxUnsent)+"refuse.")))
+		frames := c.requests.String()
+		assert.Equal(t, frames[:len(frames)-1], c.send(MaxHold, frames[:len(frames)-1], frames[len(frames)-1:]))
+		assert.Empty(t, c.proxy.openConns())
+	})
 }
 
 func TestHold_ClosesConnectionOfGatewayCallOverHTTP2(t *testing.T) {

@@ -17,7 +17,12 @@ type http2Conn struct {
 	http2Tracker
 	conn    *conn
 	cancels cancelQueue
+	// unsent is the start of the client's current frame, if the member has none of it yet. Only copyToMember uses it.
+	unsent []byte
 }
+
+// maxUnsent limits the frame that is kept whole. It is four times the size of grpc-go's frames.
+const maxUnsent = 64 << 10
 
 func newHTTP2Conn(c *conn) *http2Conn {
 	h := &http2Conn{conn: c}
@@ -32,17 +37,41 @@ func (*http2Conn) isHTTP2() bool { return true }
 func (h *http2Conn) writeToMember(b []byte) error {
 	before := h.feed(tap.ClientToServer, b)
 	refused, err := h.conn.inspectRequest(b)
-	if err == nil && len(refused) > 0 {
-		b, err = h.refuse(b, before, refused)
-	}
 	if err != nil {
 		return err
 	}
-
-	if _, err = h.conn.member.Write(b); err == nil {
-		h.writeCancels()
+	if h.unsent != nil {
+		b, before = append(h.unsent, b...), frameScanner{}
 	}
-	return err
+	if len(refused) > 0 {
+		if b, err = h.refuse(b, before, refused); err != nil {
+			return err
+		}
+	}
+
+	if b = h.keepUnfinishedFrame(b); len(b) > 0 {
+		if _, err := h.conn.member.Write(b); err != nil {
+			return err
+		}
+	}
+	h.writeCancels()
+	return nil
+}
+
+// keepUnfinishedFrame returns the part of b that is forwarded now. A transaction can be refused only if the member
+// has no byte of its last frame. Keeping an unfinished frame delays nothing, because the member would wait for the
+// rest too.
+func (h *http2Conn) keepUnfinishedFrame(b []byte) []byte {
+	n, isOwnBuffer := h.clientFrameProgress(), h.unsent != nil
+	if n <= 0 || n > min(len(b), maxUnsent) || h.conn.tapDisabled.Load() || !h.conn.tap.HasPartialTransaction() {
+		h.unsent = nil
+		return b
+	}
+
+	if h.unsent = b[len(b)-n:]; n < len(b) || !isOwnBuffer {
+		h.unsent = bytes.Clone(h.unsent)
+	}
+	return b[:len(b)-n]
 }
 
 func (h *http2Conn) forwardToClient(b []byte) error {

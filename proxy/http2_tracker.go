@@ -62,6 +62,11 @@ func (s *frameScanner) atFrameBoundary() bool {
 	return !s.inHeaderBlock && s.payloadRemaining == 0 && s.headerLen == 0
 }
 
+// payloadLen returns the length in the last complete frame header.
+func (s *frameScanner) payloadLen() int {
+	return int(s.header[0])<<16 | int(s.header[1])<<8 | int(s.header[2])
+}
+
 // lastDataFrames returns, by stream, the offset of the last DATA frame that has a payload and begins in b,
 // the bytes that follow s's position.
 func (s frameScanner) lastDataFrames(b []byte) map[uint32]int {
@@ -135,6 +140,21 @@ func (t *http2Tracker) isClientBetweenFrames() bool {
 	defer t.mu.Unlock()
 	s := &t.scanners[tap.ClientToServer]
 	return !s.invalid && s.atFrameBoundary()
+}
+
+// clientFrameProgress returns how many bytes of the client's unfinished frame have been scanned. It is zero or less
+// if there is no such frame.
+func (t *http2Tracker) clientFrameProgress() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch s := &t.scanners[tap.ClientToServer]; {
+	case s.invalid:
+		return 0
+	case s.payloadRemaining > 0:
+		return frameHeaderLen + s.payloadLen() - s.payloadRemaining
+	default:
+		return s.headerLen
+	}
 }
 
 // isGoAwayForbidden reports whether a GOAWAY can never be inserted on this connection.
@@ -212,7 +232,7 @@ func (t *http2Tracker) scan(dir tap.Direction, b []byte, stopForGoAway bool) int
 
 // onFrameHeader processes the complete frame header in s. t.mu must be held.
 func (t *http2Tracker) onFrameHeader(dir tap.Direction, s *frameScanner) {
-	s.payloadRemaining = int(s.header[0])<<16 | int(s.header[1])<<8 | int(s.header[2])
+	s.payloadRemaining = s.payloadLen()
 	typ := http2.FrameType(s.header[3])
 	flags := http2.Flags(s.header[4])
 	id := binary.BigEndian.Uint32(s.header[5:]) &^ (1 << 31) // the high bit is reserved

@@ -16,7 +16,7 @@ var gatewayMethods = map[string]string{
 	"kv/range":          rangeMethod,
 	"kv/put":            "/etcdserverpb.KV/Put",
 	"kv/deleterange":    "/etcdserverpb.KV/DeleteRange",
-	"kv/txn":            "/etcdserverpb.KV/Txn",
+	"kv/txn":            txnMethod,
 	"watch":             watchMethod,
 	"lease/revoke":      "/etcdserverpb.Lease/LeaseRevoke",
 	"kv/lease/revoke":   "/etcdserverpb.Lease/LeaseRevoke",
