@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"github.com/etcd-parallax/parallax/pkg/inspect"
+	"github.com/etcd-parallax/parallax/pkg/keyspan"
 	"github.com/etcd-parallax/parallax/shadow/internal/decode"
 )
 
@@ -327,5 +328,15 @@ func TestWatchOf_RecognizesKubernetes(t *testing.T) {
 			PrevKv: tt.previous, ProgressNotify: tt.progress,
 		}))
 		assert.Equal(t, tt.want, got.IsKubernetes, name)
+	}
+}
+
+func TestAfterDrain_GuessesAtKubernetesOnlyBelowRegistry(t *testing.T) {
+	for prefix, want := range map[string]bool{"/registry/pods": true, "/app": false, "": false} {
+		w, _ := watchOf(requestFor(&pb.WatchCreateRequest{
+			Key: []byte(prefix + "/"), RangeEnd: []byte(prefix + "0"), StartRevision: 3, PrevKv: true,
+		}))
+		assert.Equal(t, want, AfterDrain(nil)(w), prefix)
+		assert.True(t, AfterDrain([]keyspan.Span{keyspan.All()})(w), "%s, with unverified keys", prefix)
 	}
 }

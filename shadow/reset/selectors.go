@@ -19,9 +19,10 @@ func All(Watch) bool { return true }
 func AfterDrain(unverified []keyspan.Span) Selector {
 	return func(w Watch) bool {
 		// Kubernetes' watches recover reliably, and may have come through another instance. Many other
-		// clients fail or silently stop watching, so spare them unless their cache can be wrong.
+		// clients use the same options, but fail or silently stop watching, so spare them unless their cache can
+		// be wrong.
 		mayBeWrong := w.IsCompressed || (w.StartRevision > 0 && slices.ContainsFunc(unverified, w.Keys.Overlaps))
-		return w.IsKubernetes || mayBeWrong
+		return w.IsInRegistry || mayBeWrong
 	}
 }
 

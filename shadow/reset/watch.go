@@ -19,6 +19,8 @@ type Watch struct {
 	// IsKubernetes is set if the watch continues from a revision and has the options of kube-apiserver's
 	// watches. Some other clients use the same options.
 	IsKubernetes bool
+	// IsInRegistry is set if such a watch is also below kube-apiserver's default --etcd-prefix.
+	IsInRegistry bool
 	// IsCompressed is set if the request is compressed. The events then are too, so none is ever verified.
 	IsCompressed bool
 }
@@ -27,7 +29,9 @@ var (
 	// compressedWatch stands for the watches of a compressed stream.
 	compressedWatch = Watch{Keys: keyspan.All(), StartRevision: 1, IsCompressed: true}
 	// anyWatch stands for a watch whose description there is no room for.
-	anyWatch = Watch{Keys: keyspan.All(), StartRevision: 1, IsKubernetes: true}
+	anyWatch = Watch{Keys: keyspan.All(), StartRevision: 1, IsKubernetes: true, IsInRegistry: true}
+
+	registry = keyspan.Of([]byte("/registry/"), []byte("/registry0"))
 )
 
 // watchOf describes a request on a Watch stream. ok is false if it is known not to create a watch.
@@ -35,6 +39,7 @@ func watchOf(r decode.Request) (w Watch, ok bool) {
 	request, _ := r.Message.(*pb.WatchRequest)
 	w.Keys, w.StartRevision, ok = r.Watch()
 	w.IsKubernetes = w.StartRevision > 0 && looksLikeKubernetes(request.GetCreateRequest())
+	w.IsInRegistry = w.IsKubernetes && registry.Covers(w.Keys)
 	return w, ok
 }
 
@@ -54,6 +59,7 @@ func (w Watch) merge(other Watch) Watch {
 	}
 	return Watch{
 		Keys: w.Keys.Union(other.Keys), StartRevision: w.StartRevision,
-		IsKubernetes: w.IsKubernetes || other.IsKubernetes, IsCompressed: w.IsCompressed || other.IsCompressed,
+		IsKubernetes: w.IsKubernetes || other.IsKubernetes, IsInRegistry: w.IsInRegistry || other.IsInRegistry,
+		IsCompressed: w.IsCompressed || other.IsCompressed,
 	}
 }

@@ -33,6 +33,8 @@ func TestContainment_SelectsWatchesOfUnverifiedKeys(t *testing.T) {
 
 		kubernetes := watchOf("other", 7)
 		kubernetes.IsKubernetes = true
+		assert.False(t, f.selects(kubernetes), "an application with the options of kube-apiserver")
+		kubernetes.IsInRegistry = true
 		assert.True(t, f.selects(kubernetes))
 		assert.True(t, f.selects(watchOf("unverified", 7)))
 		assert.False(t, f.selects(watchOf("unverified", 0)), "a watch of the present")
