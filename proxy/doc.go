@@ -45,8 +45,8 @@
 //     forwarding it, so a response is never observed before its request.
 //  4. If the member's restart check is pending, copyToClient holds the member's first bytes for up to
 //     [MaxRestartCheckWait] (restartcheck.go).
-//  5. copyToClient writes each chunk to the client and then shows it to the tap. With a Gate, the
-//     tap goes first, and the write waits for up to [MaxHold] (gate.go).
+//  5. copyToClient shows each chunk to the tap, and then writes it to the client. With a Gate, the
+//     write waits for up to [MaxHold] (gate.go).
 //  6. Either side closes the connection, or [Proxy.RunDrainer] (drain.go) or [Proxy.Shutdown]
 //     (shutdown.go) drains it. An HTTP/2 client is sent a GOAWAY, and an HTTP/1.1 connection is
 //     closed together with a response. The protocol's tracker finds a safe moment

@@ -70,8 +70,7 @@ type Inspector interface {
 	// the call, must not be modified, and is empty only if size is zero.
 	RequestData(data []byte, size int, isLast bool)
 
-	// ResponseData is like RequestData for response messages. Unless the connection has a gate, the client
-	// may already have received these bytes, and may even have reacted to them.
+	// ResponseData is like RequestData for response messages, and receives them before the client does.
 	ResponseData(data []byte, size int, isLast bool)
 
 	// End is called exactly once. No method is called after it.

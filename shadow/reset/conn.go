@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/etcd-parallax/parallax/pkg/inspect"
@@ -46,6 +47,7 @@ type Conn struct {
 	numEnding     int                // the streams that have been aborted, and are still open
 	reads         readLog            // see log
 	isUndecodable bool
+	erredAt       time.Time // when a stream last ended with a reset's error
 
 	numRounds  int
 	roundAt    time.Time    // when the latest round of errors began
@@ -58,6 +60,8 @@ func (r *Resetter) NewConn(info inspect.Conn) *Conn {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.conns[c] = true
+	c.erredAt, _ = r.erredAt.Peek(info.Client)
+	r.erredAt.Remove(info.Client)
 	return c
 }
 
@@ -68,14 +72,14 @@ func (c *Conn) StartCall(call inspect.Call) decode.Consumer {
 		return &stream{conn: c, id: call.ID}
 	case pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName:
 		if c.resetter.isLasting.Load() {
-			return readCall{conn: c}
+			return &readCall{conn: c}
 		}
 	}
 	return nil
 }
 
 // EndUndecodedCall implements part of [inspect.Handler].
-func (c *Conn) EndUndecodedCall(id uint32, _ int) { c.forget(id) }
+func (c *Conn) EndUndecodedCall(id uint32, code int) { c.forget(id, code) }
 
 // OnUndecodable implements part of [inspect.Handler].
 func (c *Conn) OnUndecodable() {
@@ -95,6 +99,16 @@ func (c *Conn) Close() {
 	c.resetter.mu.Lock()
 	defer c.resetter.mu.Unlock()
 	delete(c.resetter.conns, c)
+	if !c.erredAt.IsZero() && c.resetter.isLasting.Load() {
+		c.resetter.erredAt.Add(c.info.Client, c.erredAt)
+	}
+	c.reads = nil // a read that c has claimed can keep c in memory
+}
+
+func (c *Conn) lastError() time.Time {
+	c.resetter.mu.Lock()
+	defer c.resetter.mu.Unlock()
+	return c.erredAt
 }
 
 // reportUndecodable reports c's client, unless the connection is as short as a health check.
@@ -168,12 +182,15 @@ func (c *Conn) abort(s *stream, r *reset, cause keyspan.Span) {
 	}
 }
 
-// forget drops a stream that has ended.
-func (c *Conn) forget(id uint32) {
+// forget drops a stream that has ended with the given code.
+func (c *Conn) forget(id uint32, code int) {
 	c.resetter.mu.Lock()
 	defer c.resetter.mu.Unlock()
 	if s := c.streams[id]; s != nil && s.isEnding {
 		c.numEnding--
+		if code != int(codes.Canceled) {
+			c.erredAt = time.Now()
+		}
 	}
 	delete(c.streams, id)
 }
@@ -205,7 +222,7 @@ func (s *stream) OnResponse(response decode.Response) {
 
 func (s *stream) End(code int, wasInterrupted bool) {
 	if code != inspect.NoCode || !wasInterrupted {
-		s.conn.forget(s.id)
+		s.conn.forget(s.id, code)
 		return
 	}
 

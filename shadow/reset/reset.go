@@ -11,6 +11,7 @@
 package reset
 
 import (
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -45,6 +46,9 @@ const (
 type reset struct {
 	beganAt time.Time
 	selects Selector
+	// resumesUpTo is the highest revision from which a drained client is thought to resume its watch. It is zero if
+	// the reset follows no drain. The Resetter's lock guards it.
+	resumesUpTo int64
 }
 
 // A Resetter carries out the resets of one proxy. It is safe for concurrent use.
@@ -60,27 +64,47 @@ type Resetter struct {
 	conns  map[*Conn]bool
 	// gatewayReads holds the reads of each HTTP/1.1 client, which lists and watches on different connections.
 	gatewayReads *simplelru.LRU[inspect.Client, *readLog]
+	// erredAt says when a closed connection of each client had its last error. The client's next connection inherits
+	// that, because some clients reconnect in order to list.
+	erredAt *simplelru.LRU[inspect.Client, time.Time]
 }
 
 // New returns a Resetter. onFailure is called, possibly several times, for a client whose traffic cannot be
 // decoded, or that keeps resuming without listing. It must not block or call the Resetter.
 func New(onFailure func(inspect.Client)) *Resetter {
-	gatewayReads, _ := simplelru.NewLRU[inspect.Client, *readLog](maxClients, nil) // fails only for an invalid size
-	return &Resetter{onFailure: onFailure, conns: map[*Conn]bool{}, gatewayReads: gatewayReads}
+	r := &Resetter{onFailure: onFailure, conns: map[*Conn]bool{}}
+	// These fail only for an invalid size.
+	r.gatewayReads, _ = simplelru.NewLRU[inspect.Client, *readLog](maxClients, nil)
+	r.erredAt, _ = simplelru.NewLRU[inspect.Client, time.Time](maxClients, nil)
+	return r
 }
 
 // Begin ends each open stream that is selected, taking all the watches of a stream as one. For [Window], it
 // then ends the stream of each new watch that is selected and continues from a revision, unless the
 // client has listed all keys of that watch since. One error would not be enough, because Go's client
 // drops the error if the application is busy.
-//
-// The reset applies to every connection, because a client may have left the divergent member earlier.
-// That member's own connections must be fenced by now, so that no read from it counts. Begin does not block.
-func (r *Resetter) Begin(selects Selector) {
+func (r *Resetter) Begin(selects Selector) { r.begin(&reset{selects: selects}) }
+
+// BeginAfterDrain is like [Resetter.Begin], for the drain of a member. The reset applies to every connection, because
+// a client may have left that member earlier. Its own connections must be fenced by now, so that no read from it
+// counts. revision returns the highest revision of any member. Neither function blocks.
+func (r *Resetter) BeginAfterDrain(selects Selector, revision func() int64) {
+	// While the drained clients return, their watches advance until they get the error.
+	latest := &reset{selects: selects, resumesUpTo: math.MaxInt64}
+	r.begin(latest)
+	time.AfterFunc(reconnectTime, func() {
+		reached := revision()
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		latest.resumesUpTo = reached + 1
+	})
+}
+
+func (r *Resetter) begin(latest *reset) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	latest := &reset{beganAt: time.Now(), selects: selects}
+	latest.beganAt = time.Now()
 	r.resets = append(r.resets[max(0, len(r.resets)+1-maxResets):], latest)
 	r.isLasting.Store(true)
 	time.AfterFunc(Window, func() { r.end(latest) })
@@ -100,6 +124,7 @@ func (r *Resetter) end(over *reset) {
 
 	r.isLasting.Store(false)
 	r.gatewayReads.Purge()
+	r.erredAt.Purge()
 	for c := range r.conns {
 		c.reads = nil
 	}

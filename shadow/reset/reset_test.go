@@ -340,3 +340,80 @@ func TestAfterDrain_GuessesAtKubernetesOnlyBelowRegistry(t *testing.T) {
 		assert.True(t, AfterDrain([]keyspan.Span{keyspan.All()})(w), "%s, with unverified keys", prefix)
 	}
 }
+
+// drain begins the reset for a drain on a cluster that stays at listRevision.
+func (f *fixture) drain() {
+	f.BeginAfterDrain(All, func() int64 { return listRevision })
+	f.wait(time.Millisecond)
+}
+
+func TestResetter_IgnoresListThatCannotHaveRenewedCache(t *testing.T) {
+	for name, tt := range map[string]struct {
+		after time.Duration
+		list  func(*client)
+	}{
+		"a busy cluster":                   {reconnectTime, func(c *client) { c.read(list(), listRevision+5) }},
+		"an idle cluster":                  {0, func(c *client) { c.read(list(), listRevision) }},
+		"one more write":                   {0, func(c *client) { c.read(list(), listRevision+1) }},
+		"a late client on an idle cluster": {time.Minute, func(c *client) { c.read(list(), listRevision) }},
+		"a list that fails": {reconnectTime, func(c *client) {
+			c.isReset(resumed(false)) // the client drops this error
+			_, call := c.start(pb.KV_Range_FullMethodName)
+			call.OnRequest(decode.Request{Message: list()})
+			call.End(int(codes.Unavailable), false)
+		}},
+	} {
+		simulate(t, func(f *fixture) {
+			f.drain()
+			f.wait(tt.after)
+			conn := f.connect("host", false)
+			tt.list(conn)
+			assert.True(f.t, conn.isReset(resumed(false)), name)
+		})
+	}
+}
+
+func TestResetter_SparesClientThatHasReloaded(t *testing.T) {
+	atRevision := list()
+	atRevision.Revision = listRevision
+	for name, reload := range map[string]func(*fixture, *client) *client{
+		"in pages": func(_ *fixture, conn *client) *client {
+			conn.read(list(), listRevision)
+			conn.read(&pb.RangeRequest{Key: b, RangeEnd: c, Revision: listRevision}, listRevision+9)
+			return conn
+		},
+		"at a fixed revision": func(_ *fixture, conn *client) *client {
+			conn.read(atRevision, listRevision+9)
+			return conn
+		},
+		"on a new connection": func(f *fixture, conn *client) *client {
+			conn.Close()
+			conn = f.connect("host", false)
+			conn.read(list(), listRevision)
+			return conn
+		},
+	} {
+		simulate(t, func(f *fixture) {
+			f.drain()
+			conn := f.connect("host", false)
+			conn.read(list(), listRevision) // another goroutine's
+			require.True(f.t, conn.isReset(resumed(false)))
+			assert.False(f.t, reload(f, conn).isReset(resumed(false)), name)
+		})
+	}
+}
+
+func TestResetter_SparesNewClientsAfterDrain(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.drain()
+		waiter := f.connect("host", false)
+		waiter.read(&pb.RangeRequest{Key: a, RangeEnd: c, Limit: 1}, listRevision)
+		assert.False(f.t, waiter.isReset(&pb.WatchCreateRequest{Key: b, StartRevision: listRevision}), "a lock")
+
+		f.wait(reconnectTime)
+		cache, create := f.connect("host", false), resumed(false)
+		create.StartRevision += 5
+		cache.read(list(), create.GetStartRevision()-1)
+		assert.False(f.t, cache.isReset(create), "a list of later writes")
+	})
+}
