@@ -86,7 +86,7 @@ func (c *Conn) OnUndecodable() {
 	c.resetter.mu.Lock()
 	defer c.resetter.mu.Unlock()
 	if c.numEnding > 0 {
-		c.resetter.onFailure(c.info.Client)
+		c.reportFailure()
 	}
 	if c.resetter.awaitsReconnects() {
 		c.reportUndecodable()
@@ -111,13 +111,16 @@ func (c *Conn) lastError() time.Time {
 	return c.erredAt
 }
 
+// reportFailure leaves the report to another goroutine, because every connection needs the Resetter's lock.
+func (c *Conn) reportFailure() { go c.resetter.onFailure(c.info.Client) }
+
 // reportUndecodable reports c's client, unless the connection is as short as a health check.
 func (c *Conn) reportUndecodable() {
 	time.AfterFunc(Delay, func() {
 		c.resetter.mu.Lock()
 		defer c.resetter.mu.Unlock()
 		if c.resetter.conns[c] {
-			c.resetter.onFailure(c.info.Client)
+			c.reportFailure()
 		}
 	})
 }
@@ -173,7 +176,7 @@ func (c *Conn) abort(s *stream, r *reset, cause keyspan.Span) {
 
 	switch {
 	case c.numRounds > maxRounds:
-		c.resetter.onFailure(c.info.Client)
+		c.reportFailure()
 	case !s.isEnding:
 		s.isEnding = true
 		c.numEnding++

@@ -70,7 +70,7 @@ type Resetter struct {
 }
 
 // New returns a Resetter. onFailure is called, possibly several times, for a client whose traffic cannot be
-// decoded, or that keeps resuming without listing. It must not block or call the Resetter.
+// decoded, or that keeps resuming without listing. It can be called concurrently.
 func New(onFailure func(inspect.Client)) *Resetter {
 	r := &Resetter{onFailure: onFailure, conns: map[*Conn]bool{}}
 	// These fail only for an invalid size.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -27,15 +28,20 @@ var a, b, c = []byte("a"), []byte("b"), []byte("c")
 type fixture struct {
 	*Resetter
 	t           *testing.T
-	numFailures int
+	numFailures atomic.Int64
 }
 
 func simulate(t *testing.T, test func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &fixture{t: t}
-		f.Resetter = New(func(inspect.Client) { f.numFailures++ })
+		f.Resetter = New(func(inspect.Client) { f.numFailures.Add(1) })
 		test(f)
 	})
+}
+
+func (f *fixture) failures() int {
+	synctest.Wait()
+	return int(f.numFailures.Load())
 }
 
 // wait lets time pass.
@@ -159,7 +165,7 @@ func TestResetter_EndsWatchesUntilClientLists(t *testing.T) {
 				f.wait(3 * time.Second)
 			}
 			assert.Equal(f.t, tt.want, numErrors, name)
-			assert.Equal(f.t, tt.want == maxRounds, f.numFailures > 0, name)
+			assert.Equal(f.t, tt.want == maxRounds, f.failures() > 0, name)
 			assert.False(f.t, f.IsResetting(), name)
 		})
 	}
@@ -266,10 +272,10 @@ func TestResetter_ReportsUndecodableClient(t *testing.T) {
 		healthCheck.OnUndecodable()
 		healthCheck.Close()
 		f.wait(time.Minute)
-		require.Equal(f.t, 1, f.numFailures)
+		require.Equal(f.t, 1, f.failures())
 
 		watcher.OnUndecodable()
-		assert.Equal(f.t, 2, f.numFailures)
+		assert.Equal(f.t, 2, f.failures())
 		assert.False(f.t, f.IsResetting())
 	})
 }
@@ -294,7 +300,7 @@ func TestResetter_EndsHTTP1WatchOnceForEachProcess(t *testing.T) {
 		assert.True(f.t, isReset("another host"))
 		f.begin(All)
 		assert.True(f.t, isReset("another host"), "after another reset")
-		assert.Zero(f.t, f.numFailures)
+		assert.Zero(f.t, f.failures())
 	})
 }
 
@@ -415,5 +421,18 @@ func TestResetter_SparesNewClientsAfterDrain(t *testing.T) {
 		create.StartRevision += 5
 		cache.read(list(), create.GetStartRevision()-1)
 		assert.False(f.t, cache.isReset(create), "a list of later writes")
+	})
+}
+
+func TestResetter_ReportsFailureWithoutHoldingUpConnections(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		release := make(chan struct{})
+		defer close(release)
+		f.onFailure = func(inspect.Client) { <-release }
+		conn := f.connect("host", false)
+		f.begin(All)
+		conn.watch(resumed(false))
+		conn.OnUndecodable()
+		assert.True(f.t, f.connect("host", false).isReset(resumed(false)))
 	})
 }
