@@ -60,8 +60,6 @@ func (r *Resetter) NewConn(info inspect.Conn) *Conn {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.conns[c] = true
-	c.erredAt, _ = r.erredAt.Peek(info.Client)
-	r.erredAt.Remove(info.Client)
 	return c
 }
 
@@ -69,7 +67,7 @@ func (r *Resetter) NewConn(info inspect.Conn) *Conn {
 func (c *Conn) StartCall(call inspect.Call) decode.Consumer {
 	switch call.Method {
 	case pb.Watch_Watch_FullMethodName:
-		return &stream{conn: c, id: call.ID}
+		return &stream{conn: c, id: call.ID, isJSON: call.IsJSON}
 	case pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName:
 		if c.resetter.isLasting.Load() {
 			return &readCall{conn: c}
@@ -99,9 +97,6 @@ func (c *Conn) Close() {
 	c.resetter.mu.Lock()
 	defer c.resetter.mu.Unlock()
 	delete(c.resetter.conns, c)
-	if !c.erredAt.IsZero() && c.resetter.isLasting.Load() {
-		c.resetter.erredAt.Add(c.info.Client, c.erredAt)
-	}
 	c.reads = nil // a read that c has claimed can keep c in memory
 }
 
@@ -191,8 +186,10 @@ func (c *Conn) forget(id uint32, code int) {
 	defer c.resetter.mu.Unlock()
 	if s := c.streams[id]; s != nil && s.isEnding {
 		c.numEnding--
-		if code != int(codes.Canceled) {
+		// The member may have ended the stream first. The code of a gateway call is not known exactly.
+		if code == int(compacted.Code) || (s.isJSON && code != int(codes.Canceled)) {
 			c.erredAt = time.Now()
+			c.client().errors.add(read{keys: s.watches.Keys, at: c.erredAt, claimant: c})
 		}
 	}
 	delete(c.streams, id)
@@ -201,8 +198,9 @@ func (c *Conn) forget(id uint32, code int) {
 // A stream consumes one Watch call.
 type stream struct {
 	decode.IgnoreResponses
-	conn *Conn
-	id   uint32
+	conn   *Conn
+	id     uint32
+	isJSON bool
 	// revision is the highest in the responses so far. Only the goroutine that relays responses uses it.
 	revision int64
 

@@ -70,20 +70,45 @@ func (c *readCall) OnResponse(response decode.Response) {
 	}
 }
 
-// canRenew reports whether w can continue a cache that l has filled during r.
+// canRenew reports whether w can continue a cache that l has filled during r. The Resetter's lock must be held.
 func (c *Conn) canRenew(l read, w Watch, r *reset) bool {
-	// A watch that starts before a list's revision does not continue that list. Locks, Vitess and Patroni start at it.
-	fits := l.keys.Covers(w.Keys) && w.StartRevision >= l.revision && (l.kind == anyCache || !w.IsKubernetes)
+	if !l.at.After(r.beganAt) || !l.keys.Covers(w.Keys) || (l.kind != anyCache && w.IsKubernetes) {
+		return false
+	}
 
-	// An error would fail a waiter for a lock, and would end an HTTP/1.1 connection.
+	// A watch that starts before a list's revision does not continue that list. Locks, Vitess and Patroni start at
+	// it. Some clients of one key, however, continue after its record's own revision.
+	if w.StartRevision < l.revision {
+		return l.keys.IsSingleKey() && (c.info.IsHTTP1 || c.wasToldToList(l, r))
+	}
+
+	// l can still be another goroutine's. Nothing tells that apart while the cluster is idle, or after a rollback,
+	// unless the client has been told to list. That error would fail a waiter for a lock, though.
+	skipsRevisions := w.StartRevision > l.revision+1 && l.claimant != c && !c.info.IsHTTP1
 	isWaiter := l.kind == firstRecord && (w.Keys.IsSingleKey() || w.StartRevision == l.revision)
-	return fits && l.at.After(r.beganAt) && (isWaiter || c.info.IsHTTP1 || !r.doubts(l))
+	return isWaiter || !(skipsRevisions || c.mayBeIdleAt(l, r)) || c.wasToldToList(l, r)
 }
 
-// doubts reports whether a drained client's resumed watch could pass for one that continues l, although l is another
-// goroutine's. Nothing tells them apart while the cluster is idle, unless the client has been told to list.
-func (r *reset) doubts(l read) bool {
-	return l.revision <= r.resumesUpTo && !l.erredAt.After(r.beganAt)
+// mayBeIdleAt reports whether a drained client could resume its watch from l's revision. Over HTTP/1.1, that is
+// ignored, because the error counts as a list.
+func (c *Conn) mayBeIdleAt(l read, r *reset) bool {
+	return l.revision <= r.resumesUpTo && !c.info.IsHTTP1
+}
+
+// wasToldToList reports whether the client had got r's error when it asked for l. Some clients reconnect in order to
+// list, so c can take over the error of a closed connection. The Resetter's lock must be held.
+func (c *Conn) wasToldToList(l read, r *reset) bool {
+	if l.erredAt.After(r.beganAt) {
+		return true
+	}
+	errors := c.client().errors
+	for i, e := range errors {
+		if e.at.After(r.beganAt) && !e.at.After(l.at) && e.keys.Overlaps(l.keys) && c.isAvailable(e) {
+			errors[i].claimant = c
+			return true
+		}
+	}
+	return false
 }
 
 // maxReads limits the length of a readLog.
@@ -107,17 +132,30 @@ func (l *readLog) add(r read) {
 // isAvailable reports whether no other open connection than c has claimed l. The Resetter's lock must be held.
 func (c *Conn) isAvailable(l read) bool { return l.claimant == c || !c.resetter.conns[l.claimant] }
 
-// log returns the reads of c's client. The Resetter's lock must be held.
-func (c *Conn) log() *readLog {
-	if !c.info.IsHTTP1 {
-		return &c.reads
-	}
-	log, ok := c.resetter.gatewayReads.Get(c.info.Client)
+// A clientLog holds what is known about a client beyond one connection.
+type clientLog struct {
+	// reads is used over HTTP/1.1, where a client lists and watches on different connections.
+	reads readLog
+	// errors has the keys and the time of each watch that has got the error, claimed by its connection.
+	errors readLog
+}
+
+// client returns the log of c's client. The Resetter's lock must be held.
+func (c *Conn) client() *clientLog {
+	log, ok := c.resetter.clients.Get(c.info.Client)
 	if !ok {
-		log = new(readLog)
-		c.resetter.gatewayReads.Add(c.info.Client, log)
+		log = new(clientLog)
+		c.resetter.clients.Add(c.info.Client, log)
 	}
 	return log
+}
+
+// log returns the reads that can excuse c's watches. The Resetter's lock must be held.
+func (c *Conn) log() *readLog {
+	if c.info.IsHTTP1 {
+		return &c.client().reads
+	}
+	return &c.reads
 }
 
 func (c *Conn) onRead(l read) {
@@ -130,9 +168,11 @@ func (c *Conn) onRead(l read) {
 	// Skip a read that adds nothing, such as the second page of a list.
 	latest := c.resetter.resets[len(c.resetter.resets)-1]
 	isAsGood := func(old read) bool {
-		isNoWorse := old.keys.Covers(l.keys) && old.revision <= l.revision &&
-			(old.kind == anyCache || old.kind == l.kind)
-		return isNoWorse && old.at.After(latest.beganAt) && !latest.doubts(old) && c.isAvailable(old)
+		isNoWorse := old.keys.Covers(l.keys) && (old.kind == anyCache || old.kind == l.kind)
+		// Without an error, a later revision can excuse a watch that the old one cannot.
+		isSettled := old.revision == l.revision || old.erredAt.After(latest.beganAt) || c.info.IsHTTP1
+		return isNoWorse && isSettled && old.revision <= l.revision && old.erredAt.Equal(l.erredAt) &&
+			old.at.After(latest.beganAt) && c.isAvailable(old)
 	}
 	if log := c.log(); !slices.ContainsFunc(*log, isAsGood) {
 		log.add(l)
@@ -144,7 +184,7 @@ func (c *Conn) onRead(l read) {
 func (c *Conn) isExcused(w Watch, r *reset) bool {
 	log := *c.log()
 	for i, l := range slices.Backward(log) {
-		if c.canRenew(l, w, r) && c.isAvailable(l) {
+		if c.isAvailable(l) && c.canRenew(l, w, r) {
 			log[i].claimant = c
 			return true
 		}

@@ -59,24 +59,17 @@ type Resetter struct {
 	isLasting atomic.Bool
 
 	// mu guards the fields below, and those of every Conn.
-	mu     sync.Mutex
-	resets []*reset // those whose window is open, oldest first
-	conns  map[*Conn]bool
-	// gatewayReads holds the reads of each HTTP/1.1 client, which lists and watches on different connections.
-	gatewayReads *simplelru.LRU[inspect.Client, *readLog]
-	// erredAt says when a closed connection of each client had its last error. The client's next connection inherits
-	// that, because some clients reconnect in order to list.
-	erredAt *simplelru.LRU[inspect.Client, time.Time]
+	mu      sync.Mutex
+	resets  []*reset // those whose window is open, oldest first
+	conns   map[*Conn]bool
+	clients *simplelru.LRU[inspect.Client, *clientLog]
 }
 
 // New returns a Resetter. onFailure is called, possibly several times, for a client whose traffic cannot be
 // decoded, or that keeps resuming without listing. It can be called concurrently.
 func New(onFailure func(inspect.Client)) *Resetter {
-	r := &Resetter{onFailure: onFailure, conns: map[*Conn]bool{}}
-	// These fail only for an invalid size.
-	r.gatewayReads, _ = simplelru.NewLRU[inspect.Client, *readLog](maxClients, nil)
-	r.erredAt, _ = simplelru.NewLRU[inspect.Client, time.Time](maxClients, nil)
-	return r
+	clients, _ := simplelru.NewLRU[inspect.Client, *clientLog](maxClients, nil) // fails only for an invalid size
+	return &Resetter{onFailure: onFailure, conns: map[*Conn]bool{}, clients: clients}
 }
 
 // Begin ends each open stream that is selected, taking all the watches of a stream as one. For [Window], it
@@ -123,8 +116,7 @@ func (r *Resetter) end(over *reset) {
 	}
 
 	r.isLasting.Store(false)
-	r.gatewayReads.Purge()
-	r.erredAt.Purge()
+	r.clients.Purge()
 	for c := range r.conns {
 		c.reads = nil
 	}

@@ -362,6 +362,12 @@ func TestResetter_IgnoresListThatCannotHaveRenewedCache(t *testing.T) {
 		"an idle cluster":                  {0, func(c *client) { c.read(list(), listRevision) }},
 		"one more write":                   {0, func(c *client) { c.read(list(), listRevision+1) }},
 		"a late client on an idle cluster": {time.Minute, func(c *client) { c.read(list(), listRevision) }},
+		"another error than the reset's": {0, func(c *client) {
+			id := c.watch(resumed(false))
+			c.watches[id].End(int(codes.Unavailable), false)
+			clear(c.aborted)
+			c.read(list(), listRevision)
+		}},
 		"a list that fails": {reconnectTime, func(c *client) {
 			c.isReset(resumed(false)) // the client drops this error
 			_, call := c.start(pb.KV_Range_FullMethodName)
@@ -391,6 +397,17 @@ func TestResetter_SparesClientThatHasReloaded(t *testing.T) {
 		"at a fixed revision": func(_ *fixture, conn *client) *client {
 			conn.read(atRevision, listRevision+9)
 			return conn
+		},
+		"after another reset has begun": func(f *fixture, conn *client) *client {
+			f.begin(Selector(All).OnlyKubernetes())
+			conn.read(list(), listRevision)
+			return conn
+		},
+		"on a connection that it has dialed earlier": func(f *fixture, conn *client) *client {
+			next := f.connect("host", false)
+			conn.Close()
+			next.read(list(), listRevision)
+			return next
 		},
 		"on a new connection": func(f *fixture, conn *client) *client {
 			conn.Close()
@@ -434,5 +451,66 @@ func TestResetter_ReportsFailureWithoutHoldingUpConnections(t *testing.T) {
 		conn.watch(resumed(false))
 		conn.OnUndecodable()
 		assert.True(f.t, f.connect("host", false).isReset(resumed(false)))
+	})
+}
+
+func TestResetter_SparesLateClientThatReloadsDuringTwoResets(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.drain()
+		f.begin(All)
+		conn := f.connect("host", false)
+		conn.read(list(), listRevision)
+		require.True(f.t, conn.isReset(resumed(true)))
+		conn.read(list(), listRevision)
+		assert.False(f.t, conn.isReset(resumed(true)))
+	})
+}
+
+func TestResetter_CountsNoErrorOfAnotherOpenConnection(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.drain()
+		for range 3 {
+			conn := f.connect("host", false)
+			conn.read(list(), listRevision)
+			assert.True(f.t, conn.isReset(resumed(false)))
+		}
+	})
+}
+
+func TestResetter_IgnoresUnrelatedListAfterRollback(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.begin(NewLostHistory(1000, listRevision).Selects)
+		stale := resumed(false)
+		stale.StartRevision = 1001
+		conn := f.connect("host", false)
+		conn.read(list(), listRevision)
+		assert.True(f.t, conn.isReset(stale))
+
+		conn = f.connect("another host", false)
+		conn.read(list(), listRevision)
+		assert.False(f.t, conn.isReset(resumed(false)), "a new client")
+		assert.False(f.t, conn.isReset(stale), "the same client, after more events")
+	})
+}
+
+func TestResetter_EndsWatchFromModRevisionOnlyOnce(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.drain()
+		conn := f.connect("host", false)
+		for _, want := range []bool{true, false} {
+			conn.read(&pb.RangeRequest{Key: a}, listRevision)
+			assert.Equal(f.t, want, conn.isReset(&pb.WatchCreateRequest{Key: a, StartRevision: 3}))
+		}
+	})
+}
+
+func TestResetter_CountsListsOfOneHTTP1ProcessOnce(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.drain()
+		for range 3 {
+			f.connect("host", true).read(list(), listRevision)
+		}
+		assert.False(f.t, f.connect("host", true).isReset(resumed(false)))
+		assert.True(f.t, f.connect("host", true).isReset(resumed(false)), "another worker")
 	})
 }
