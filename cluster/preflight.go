@@ -10,7 +10,7 @@ import (
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 )
 
-// A Preflight is a client's transaction without its writes, and with only its reads at explicit revisions.
+// A Preflight is a client's transaction without its writes, and with only the reads that could fail.
 type Preflight struct {
 	Compare          []*pb.Compare
 	Success, Failure []*pb.RangeRequest

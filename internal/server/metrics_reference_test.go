@@ -65,7 +65,7 @@ func TestMetricsReference_IsUpToDate(t *testing.T) {
 	w.printf("\n## Comparisons of client traffic\n\n")
 	sampler.NewMetrics(w)
 	w.MustRegister(new(majority.Watcher))
-	preflight.New(nil, nil, nil, w)
+	preflight.New(nil, nil, nil, nil, w)
 	// This adds the one metric of this section that the server registers itself.
 	s := &server{cfg: config.Default(), registerer: w, log: slog.New(slog.DiscardHandler)}
 	s.members = cluster.NewTracker(cluster.Config{})

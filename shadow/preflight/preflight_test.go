@@ -352,3 +352,41 @@ func TestChecker_RefusesReadsAtRevisionOnlyWhileTheirDamageLasts(t *testing.T) {
 		assert.Equal(t, codes.OK, codeAfter(0, false, 3), "after the repair")
 	})
 }
+
+func TestChecker_LearnsNothingFromHarmlessFailure(t *testing.T) {
+	for name, txn := range map[string]*pb.TxnRequest{
+		"a branch without writes": {Success: ops{put, readAt(3)}, Failure: ops{readAt(1)}},
+		"a nested read":           {Success: ops{put, readAt(3), nested(readAt(1))}},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t, func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
+				return &pb.TxnResponse{}, nil
+			})
+			f.checkAndEnd(txn, codes.OutOfRange)
+			got, _ := f.check(txn)
+			assert.Zero(t, got, name)
+		})
+	}
+}
+
+func TestChecker_RefusesNoLockForAnotherUsersDenial(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		errs := make(chan error, 4)
+		for _, err := range []error{
+			rpctypes.ErrGRPCPermissionDenied, rpctypes.ErrGRPCPermissionDenied,
+			rpctypes.ErrGRPCInvalidAuthToken, rpctypes.ErrGRPCNoLeader,
+		} {
+			errs <- err
+		}
+		f := newFixture(t, func(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) { return nil, <-errs })
+		lock := &pb.TxnRequest{Success: ops{put, readAt(0)}}
+		got, _ := f.check(lock)
+		require.Equal(t, codes.PermissionDenied, got.Code)
+
+		got, _ = f.check(lock)
+		assert.Zero(t, got, "the client must learn from etcd that its token has expired")
+		f.token = "another"
+		got, _ = f.check(lock)
+		assert.Zero(t, got)
+	})
+}

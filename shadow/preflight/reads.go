@@ -53,3 +53,20 @@ func readsAtRevision(p cluster.Preflight) bool {
 	hasRevision := func(read *pb.RangeRequest) bool { return read.GetRevision() != 0 }
 	return slices.ContainsFunc(p.Success, hasRevision) || slices.ContainsFunc(p.Failure, hasRevision)
 }
+
+// hasHarmlessReadAtRevision reports whether txn can fail on a revision without damaging its member, because the read
+// is nested, or its branch does not write.
+func hasHarmlessReadAtRevision(txn *pb.TxnRequest, isNested bool) bool {
+	for _, branch := range [...][]*pb.RequestOp{txn.GetSuccess(), txn.GetFailure()} {
+		isHarmless := isNested || !mayWrite(branch)
+		for _, op := range branch {
+			if inner := op.GetRequestTxn(); inner != nil && hasHarmlessReadAtRevision(inner, true) {
+				return true
+			}
+			if isHarmless && op.GetRequestRange().GetRevision() != 0 {
+				return true
+			}
+		}
+	}
+	return false
+}

@@ -30,6 +30,9 @@ var fingerprintSeed = maphash.MakeSeed()
 func fingerprintOf(p cluster.Preflight) fingerprint {
 	var h maphash.Hash
 	h.SetSeed(fingerprintSeed)
+	if !readsAtRevision(p) {
+		_, _ = h.WriteString(p.Token) // another user may be allowed the same reads
+	}
 	for _, read := range slices.Concat(p.Success, p.Failure) {
 		_, _ = h.Write(read.GetKey()) // it never fails
 		maphash.WriteComparable(&h, read.GetRevision())
