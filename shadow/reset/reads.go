@@ -72,8 +72,13 @@ func (c *readCall) OnResponse(response decode.Response) {
 
 // canRenew reports whether w can continue a cache that l has filled during r. The Resetter's lock must be held.
 func (c *Conn) canRenew(l read, w Watch, r *reset) bool {
-	if !l.at.After(r.beganAt) || !l.keys.Covers(w.Keys) || (l.kind != anyCache && w.IsKubernetes) {
+	if !l.at.After(r.beganAt) || !l.keys.Covers(w.Keys) {
 		return false
+	}
+
+	// Outside the registry, this may be another client with kube-apiserver's options, which reloads in its own way.
+	if l.kind != anyCache && w.IsKubernetes {
+		return !w.IsInRegistry && w.StartRevision >= l.revision && (c.info.IsHTTP1 || c.wasToldToList(l, r))
 	}
 
 	// A watch that starts before a list's revision does not continue that list. Locks, Vitess and Patroni start at

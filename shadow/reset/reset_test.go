@@ -514,3 +514,17 @@ func TestResetter_CountsListsOfOneHTTP1ProcessOnce(t *testing.T) {
 		assert.True(f.t, f.connect("host", true).isReset(resumed(false)), "another worker")
 	})
 }
+
+func TestResetter_CountsListOfPastOnlyOutsideRegistry(t *testing.T) {
+	for prefix, want := range map[string]bool{"/registry/pods": true, "/app": false} {
+		simulate(t, func(f *fixture) {
+			key, end := []byte(prefix+"/"), []byte(prefix+"0")
+			create := &pb.WatchCreateRequest{Key: key, RangeEnd: end, StartRevision: listRevision + 1, PrevKv: true}
+			f.drain()
+			conn := f.connect("host", false)
+			require.True(f.t, conn.isReset(create))
+			conn.read(&pb.RangeRequest{Key: key, RangeEnd: end, Revision: listRevision}, listRevision)
+			assert.Equal(f.t, want, conn.isReset(create), prefix)
+		})
+	}
+}
