@@ -168,17 +168,17 @@ func (s *site) waitForDrain(t *testing.T, p *parallax.Process, c *clientv3.Clien
 			return r.Decode().Type == divergencelog.Drained
 		})
 	})
-	s.waitToLeaveFollower(t, c)
+	waitToLeave(t, c, s.follower)
 }
 
-// waitToLeaveFollower waits until another member answers the requests of c.
-func (s *site) waitToLeaveFollower(t *testing.T, c *clientv3.Client) {
+// waitToLeave waits until a member other than m answers the requests of c.
+func waitToLeave(t *testing.T, c *clientv3.Client, m *cluster.Member) {
 	t.Helper()
-	harness.Eventually(t, "requests to leave "+s.follower.Name, func() bool {
+	harness.Eventually(t, "requests to leave "+m.Name, func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		resp, err := c.Get(ctx, readKey)
-		return err == nil && resp.Header.MemberId != s.follower.ID
+		return err == nil && resp.Header.MemberId != m.ID
 	})
 }
 
