@@ -60,6 +60,10 @@ func testReset(t *testing.T, proto protocol) {
 			require.NotErrorIs(t, err, context.DeadlineExceeded)
 		}
 		assert.Equal(t, "new", listing.list(t))
+		// The drain has closed the connection without an error. Over HTTP/2, that list may not count yet.
+		if proto == http2 && listing.isResetSoon(t) {
+			assert.Equal(t, "new", listing.list(t))
+		}
 		assertLeftAlone(t, listing.client, listing.resumeRequest())
 	})
 
@@ -133,6 +137,21 @@ func (c *cache) assertReset(t *testing.T, proto protocol) {
 	assert.True(t, last.GetCanceled(), "the last message is %v", last)
 	assert.Positive(t, last.GetCompactRevision(), "the last message is %v", last)
 	assert.NotNil(t, last.GetHeader(), "the last message is %v", last)
+}
+
+// isResetSoon reports whether a new watch ends within forty messages, which outlast the delay of a reset.
+func (c *cache) isResetSoon(t *testing.T) bool {
+	t.Helper()
+	ctx := testContext(t)
+	w, err := c.watch(ctx, c.resumeRequest())
+	if err == nil {
+		defer w.Close()
+	}
+	for i := 0; i < 40 && err == nil; i++ {
+		_, err = w.next()
+	}
+	require.NoError(t, ctx.Err())
+	return err != nil
 }
 
 // assertLeftAlone verifies that a new watch receives ten messages with events, which takes about a second.
