@@ -51,8 +51,9 @@ func TestReset_LastsUntilClientHasListed(t *testing.T) {
 	isOffline.Store(true)
 	require.NoError(t, p.SetShadowPaused(t.Context(), false))
 	waitForDrain(t, p)
-	fresh := startCache(t, harness.Connect(t, p.ClientURL), cacheHabits{})
+	early := startCache(t, harness.Connect(t, p.ClientURL), cacheHabits{})
 	wait.Sleep(t.Context(), 18*time.Second)
+	fresh := startCache(t, harness.Connect(t, p.ClientURL), cacheHabits{})
 	isOffline.Store(false)
 
 	assertCured := func(t *testing.T, c *cache) {
@@ -77,7 +78,13 @@ func TestReset_LastsUntilClientHasListed(t *testing.T) {
 		assert.Positive(t, ended.mostOnOneConn())
 		assert.LessOrEqual(t, ended.mostOnOneConn(), maxErrors)
 	})
-	t.Run("starts after the drain", func(t *testing.T) {
+	// Its first list does not count yet, so it may have to list again.
+	t.Run("starts while drained clients return", func(t *testing.T) {
+		got := early.waitFor(t, "keep a watch", func(s cacheState) bool { return s.eventsInARow >= 10 })
+		assert.LessOrEqual(t, got.errors, 2, "one error, which clientv3 may report twice")
+		assert.Equal(t, "new", got.values[skippedKey])
+	})
+	t.Run("starts after they have returned", func(t *testing.T) {
 		got := fresh.waitForEvents(t, 1)
 		assert.Zero(t, got.errors)
 		assert.Equal(t, "new", got.values[skippedKey])
