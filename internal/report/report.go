@@ -274,6 +274,9 @@ type Member struct {
 	// NeedsRepair is true if a check has found a fault that only a repair or a restore can fix. If
 	// there is no majority, it is true for every member that differs.
 	NeedsRepair bool `json:"needs_repair,omitempty"`
+	// IsSuspect is true if the member has diverged or has been part of a tie in the open incident. Such a member
+	// must not be started if it is down.
+	IsSuspect bool `json:"suspect,omitempty"`
 	// Version is the member's etcd version, if it is known.
 	Version string `json:"version,omitempty"`
 	// Revision is the revision that the member last reported, if any. Members are

@@ -184,7 +184,7 @@ func (a advisor) isUnreachable(m report.Member) bool {
 // isUnreachableSuspect reports whether m does not respond, and may have wrong data. A restart of Parallax forgets
 // the sides of a tie, so all its members are suspects until one of them is found divergent.
 func (a advisor) isUnreachableSuspect(m report.Member) bool {
-	wasTied := slices.Contains(a.report.Incident.SuspectIDs, m.ID) && len(a.members(report.Member.IsFaulty)) == 0
+	wasTied := m.IsSuspect && len(a.members(report.Member.IsFaulty)) == 0
 	return a.isUnreachable(m) && (m.IsFaulty() || isConflicting(m) || wasTied)
 }
 

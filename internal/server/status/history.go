@@ -38,7 +38,7 @@ func addHistory(r *report.Report, s InstanceState) {
 	// Replace the stub that AddIncident created. Neither branch applies if the incident opened
 	// between ReadDetectorState's reads of Incident and History; the next report will show it.
 	if r.Incident != nil {
-		out.IsConfirming, out.SuspectIDs = r.Incident.IsConfirming, r.Incident.SuspectIDs
+		out.IsConfirming = r.Incident.IsConfirming
 		r.Incident = out
 	} else if !history.ClosedAt.IsZero() {
 		r.LastIncident = out

@@ -31,14 +31,15 @@ func AddIncident(r *report.Report, s incident.Snapshot, names Namer) {
 
 	r.Status = report.StatusDivergent
 	r.Incident = &report.Incident{
-		ID: s.ID, OpenedAt: report.Time{Time: s.OpenedAt}, SuspectIDs: formatIDs(s.Suspects),
+		ID: s.ID, OpenedAt: report.Time{Time: s.OpenedAt},
 		IsConfirming: len(s.Suspects) == 0 && len(s.Findings) == 0,
 	}
 
 	// Mark the suspects independently of the findings. A member remains a suspect even if it has no
 	// current finding, as happens after Parallax restarts.
 	for _, id := range s.Suspects {
-		if m := findOrAddMember(r, id); m.Status == report.MemberOK {
+		m := findOrAddMember(r, id)
+		if m.IsSuspect = true; m.Status == report.MemberOK {
 			m.Status = report.MemberUnverified
 		}
 	}
