@@ -39,6 +39,10 @@ var wrongCaches = []wrongCache{
 	{name: "lists in pages", habits: habits{list: listInPages}},
 	{name: "lists in pages with prev_kv", habits: habits{list: listInPages, watchOptions: withPrevKV}},
 	{name: "lists at a fixed revision", habits: habits{list: listAtFixedRevision}},
+	{
+		name:   "lists at a fixed revision with prev_kv",
+		habits: habits{list: listAtFixedRevision, watchOptions: withPrevKV},
+	},
 }
 
 // TestWrongCache_ReloadsOnce_Busy has resumed watches that start below the revision of any new list.
