@@ -111,7 +111,7 @@ func (startFunc) OnUndecodable()                                  {}
 func (startFunc) Close()                                          {}
 
 // callHooks is an inspector that ignores the messages. Its hooks are optional.
-type callHooks struct{ onStart, onEnd func() }
+type callHooks struct{ onStart, onResponse, onEnd func() }
 
 var inspectAll = callHooks{}.inspect
 
@@ -128,8 +128,13 @@ func (h callHooks) inspect(inspect.Conn) (inspect.Handler, Gate) {
 	}), nil
 }
 
-func (callHooks) RequestData([]byte, int, bool)  {}
-func (callHooks) ResponseData([]byte, int, bool) {}
+func (callHooks) RequestData([]byte, int, bool) {}
+
+func (h callHooks) ResponseData(_ []byte, _ int, isLast bool) {
+	if isLast && h.onResponse != nil {
+		h.onResponse()
+	}
+}
 
 func (h callHooks) End(int, bool) {
 	if h.onEnd != nil {

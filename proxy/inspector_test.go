@@ -80,21 +80,15 @@ func TestInspector_FailuresDoNotAffectClients(t *testing.T) {
 }
 
 // The tap sees a request before it is written to the member, and a response
-// after it has been written to the client.
-func TestTap_SeesRequestsBeforeAndResponsesAfterForwarding(t *testing.T) {
+// before it is written to the client.
+func TestTap_SeesMessagesBeforeForwarding(t *testing.T) {
 	var requestsTapped, responsesWritten, responsesTapped atomic.Int64
 	member := startGRPCMember(t, &testService{})
 	p := New(Config{
 		Endpoints: []endpoint.Endpoint{member},
 		Inspect: callHooks{
-			onStart: func() {
-				requestsTapped.Add(1)
-			},
-			onEnd: func() {
-				if n := responsesTapped.Add(1); responsesWritten.Load() < n {
-					t.Errorf("the tap saw response %d before it was written to the client", n)
-				}
-			},
+			onStart:    func() { requestsTapped.Add(1) },
+			onResponse: func() { responsesTapped.Add(1) },
 		}.inspect,
 		dialContext: func(ctx context.Context, ep endpoint.Endpoint) (net.Conn, error) {
 			c, err := dialEndpoint(ctx, ep)
@@ -108,7 +102,9 @@ func TestTap_SeesRequestsBeforeAndResponsesAfterForwarding(t *testing.T) {
 	l, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	serveOn(t, p, writeHookListener{l, func(b []byte) {
-		responsesWritten.Add(int64(bytes.Count(b, []byte("marker payload"))))
+		if n := responsesWritten.Add(int64(bytes.Count(b, []byte("marker payload")))); responsesTapped.Load() < n {
+			t.Errorf("response %d was written to the client before the tap saw it", n)
+		}
 	}})
 
 	client := newGRPCClient(t, l.Addr().String())
