@@ -151,7 +151,6 @@ func TestGate_ReusesOnlySameClaim(t *testing.T) {
 		"keys only": func(f *fixture) {
 			keys := read(&pb.RangeRequest{Key: []byte("k1"), KeysOnly: true})
 			f.wantExchange(keys, protected)
-			f.ClearChecksums()
 			withoutValue := exchange{rangeMethod, get("k1").req, keys.resp}
 			if got := f.relay(withoutValue); got != unprotected { // m1 stores the value, so nobody disputes
 				f.t.Errorf("got %s, want unprotected", got)
@@ -178,7 +177,12 @@ func TestGate_ReusesOnlySameClaim(t *testing.T) {
 			}
 		},
 	} {
-		t.Run(name, func(t *testing.T) { simulateOldKeys(t, 3, run) })
+		t.Run(name, func(t *testing.T) {
+			simulateOldKeys(t, 3, func(f *fixture) {
+				f.ClearChecksums() // they would catch the damage too
+				run(f)
+			})
+		})
 	}
 }
 

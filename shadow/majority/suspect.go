@@ -105,9 +105,6 @@ func (r *recordWait) startSuspectJobs(s *watchState, member *cluster.Member) {
 
 		d := r.watcher.doubts.see(doubtID{member.ID, idOf(c.Claim)}, time.Now(), nil)
 		until := d.firstSeenAt.Add(maxSuspicionTime)
-		if s.lineage.isInDoubt() && !d.hasBrokenRead {
-			until = time.Time{} // only a peer that has another record can withhold this one
-		}
 		if d.hasBrokenRead && lacksSpareVoter {
 			r.final.extendSuspicion(until)
 		} else {

@@ -115,6 +115,21 @@ func TestChecksums_WithholdForLimitedTimeIfNoPeerAnswers(t *testing.T) {
 	})
 }
 
+func TestChecksums_NeedDissentUntilScanAfterAllMembersHaveReconnected(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeysAndKillM3()
+		f.m1.DropConnections()
+		f.m2.DropConnections()
+		time.Sleep(settleTime)
+		f.m2.FailReads(rpctypes.ErrGRPCCompacted)
+		key := f.damage(corruptValue, f.m1)
+		f.wantExchange(get(key), unprotected)
+
+		f.update(func(next *watchState) { next.lineage.scannedAt = time.Now() })
+		f.wantExchange(get(key), withheld)
+	})
+}
+
 func TestChecksums_WithholdNothingThatMajorityHas(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		f.storeOldKeysAndKillM3()
@@ -189,6 +204,7 @@ func TestChecksums_SuspectNoReadBetweenWrites(t *testing.T) {
 		txn := f.invoke(f.m1, txnIfAbsent("absent", []*pb.RequestOp{putOp("k1"), list, putOp("k2")}, nil))
 		time.Sleep(time.Second) // k2 has its new checksum
 		assert.Equal(f.t, unprotected, f.relay(txn))
+		assert.Zero(f.t, f.counts[reasonChecksum].Load())
 	})
 }
 

@@ -187,8 +187,8 @@ var checksumMutants = []mutant{
 	{
 		name:     "a record that a majority has is not withheld",
 		file:     "shadow/majority/records.go",
-		original: `; !isConfirmed {`,
-		mutated:  `; MUTATED || !isConfirmed {`,
+		original: `; !isConfirmed &&`,
+		mutated:  `; (MUTATED || !isConfirmed) &&`,
 		pkg:      majorityPkg,
 		test:     "TestChecksums_WithholdNothingThatMajorityHas",
 		message:  "--- FAIL",
