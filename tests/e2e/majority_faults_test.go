@@ -62,7 +62,7 @@ func TestMajority_DeniedWatchCostsOneWait(t *testing.T) {
 	})
 	ctx, admin, read := t.Context(), c.Client(), clientv3.PermissionType(clientv3.PermRead)
 	_, roleErr := admin.RoleAdd(ctx, "reader")
-	_, permissionErr := admin.RoleGrantPermission(ctx, "reader", "\x00", "/m", read)
+	_, permissionErr := admin.RoleGrantPermission(ctx, "reader", "\x00", "/j", read) // no write can be read back
 	_, userErr := admin.UserAdd(ctx, "parallax", "password")
 	_, grantErr := admin.UserGrantRole(ctx, "parallax", "reader")
 	require.NoError(t, roleErr)

@@ -79,9 +79,9 @@ func TestScan_FindsColdKeysAfterMemberRestart(t *testing.T) {
 		t.Errorf("got divergent keys %+v, want 2 keys", keys)
 	}
 
-	// More keys diverge while all members are running, through requests that
+	// More of its keys diverge while all members are running, through requests that
 	// bypass Parallax.
-	require.NoError(t, fault.ReproduceIssue18667(t.Context(), c.Members[0].Client(), changed, "/quiet", "v"))
+	require.NoError(t, fault.ReproduceIssue18667(t.Context(), c.Members[2].Client(), changed, "/quiet", "v"))
 
 	// This transaction succeeds only on the divergent member, which brings its
 	// revision level with the others. After that, only the keys themselves
@@ -89,8 +89,8 @@ func TestScan_FindsColdKeysAfterMemberRestart(t *testing.T) {
 	keyIsMissing := clientv3.Compare(clientv3.Version("/quiet"), "=", 0)
 	_, err := c.Client().Txn(t.Context()).If(keyIsMissing).Then(clientv3.OpPut("/extra", "v")).Commit()
 	require.NoError(t, err)
-	assertKeyReported(t, p, "/quiet", divergence.MissingKey, c.Members[0])
-	assertKeyReported(t, p, "/extra", divergence.ExtraKey, c.Members[0])
+	assertKeyReported(t, p, "/quiet", divergence.MissingKey, c.Members[2])
+	assertKeyReported(t, p, "/extra", divergence.ExtraKey, c.Members[2])
 	if n := harness.SumMetric(t, p, "parallax_shadow_client_requests_total"); n != 0 {
 		t.Errorf("the shadow observed %v client requests, want 0", n)
 	}
