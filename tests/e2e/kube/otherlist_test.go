@@ -69,6 +69,10 @@ func testPassedLists(t *testing.T, isBusy bool) {
 	require.NoError(t, lists.WaitForRequests(withRecoveryTimeout(t), 5*numListers))
 	lists.Stop()
 
+	if !isBusy {
+		// An informer lists again only if there has been a write since its last event.
+		delete(nodes.views, "informer")
+	}
 	require.NoError(t, nodes.waitUntilEqual(ctx, e.healthy))
 	require.NoError(t, e.plane.checkRunning())
 }
