@@ -2,7 +2,6 @@ package proxy
 
 import (
 	"fmt"
-	"net"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -31,8 +30,8 @@ func compactedAt(revision string) string {
 }
 
 // resumeGatewayWatch returns a connection whose watch has been created, and what the member has sent on it.
-func resumeGatewayWatch(g *pipeGateway, ip net.IP) (c *gatewayConn, sent string) {
-	c, sent = g.connect(ip), streamHeader+bodyChunk(watchCreated)
+func resumeGatewayWatch(g *pipeGateway) (c *gatewayConn, sent string) {
+	c, sent = g.connect(), streamHeader+bodyChunk(watchCreated)
 	c.send(c.client, gatewayRequest("watch", resumedWatchBody))
 	c.send(c.member, sent)
 	return c, sent
@@ -43,8 +42,8 @@ func TestAbort_EndsHTTP1WatchWithCompaction(t *testing.T) {
 		detector := newDetector(false)
 		p := New(Config{Inspect: decodeWith(detector)})
 		g := servePipeGateway(t, p)
-		watch, sent := resumeGatewayWatch(g, firstIP)
-		other := g.connect(firstIP)
+		watch, sent := resumeGatewayWatch(g)
+		other := g.connect()
 		other.send(other.client, gatewayRequest("kv/put", "{}"))
 
 		detector.Resetter().Begin(reset.All)
@@ -63,7 +62,7 @@ func TestAbort_EndsHTTP1WatchOnlyBetweenMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		detector := newDetector(false)
 		p := New(Config{Inspect: decodeWith(detector)})
-		c, sent := resumeGatewayWatch(servePipeGateway(t, p), firstIP)
+		c, sent := resumeGatewayWatch(servePipeGateway(t, p))
 		c.send(c.member, event[:1])
 		detector.Resetter().Begin(reset.All)
 		time.Sleep(reset.Delay)
@@ -79,8 +78,8 @@ func TestDrainer_KeepsGatewayWatchOnStalledMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := New(Config{Inspect: newDecoder(false)})
 		g := servePipeGateway(t, p)
-		watch, _ := resumeGatewayWatch(g, firstIP)
-		list := g.connect(firstIP)
+		watch, _ := resumeGatewayWatch(g)
+		list := g.connect()
 		list.send(list.client, gatewayRequest("kv/range", listBody))
 
 		d := startAction(p, endpoint.Redirect)

@@ -18,7 +18,7 @@ func responseHead(status, size int) string {
 
 // startGatewayCall returns a connection whose gate knows no voter, and so holds a response for MaxHold.
 func startGatewayCall(t *testing.T, path string) *gatewayConn {
-	c := servePipeGateway(t, New(Config{Inspect: newDecoder(true)})).connect(firstIP)
+	c := servePipeGateway(t, New(Config{Inspect: newDecoder(true)})).connect()
 	c.send(c.client, gatewayRequest(path, `{"key":"YQ=="}`))
 	return c
 }

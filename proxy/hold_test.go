@@ -200,7 +200,7 @@ func TestHold_AnswersHTTP1Request(t *testing.T) {
 	request := gatewayRequest("kv/txn", "refuse.")
 	for _, split := range []int{0, len(request) - len("refuse."), len(request) - 1} {
 		synctest.Test(t, func(t *testing.T) {
-			c := servePipeGateway(t, New(Config{Inspect: inspectVerdicts})).connect(firstIP)
+			c := servePipeGateway(t, New(Config{Inspect: inspectVerdicts})).connect()
 			accepted, answer := gatewayRequest("kv/txn", "accept."), "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 			c.send(c.client, accepted)
 			time.Sleep(MaxHold)
@@ -226,7 +226,7 @@ func TestHold_AnswersHTTP1Request(t *testing.T) {
 // The client would take the error for the response to its earlier request.
 func TestHold_ClosesHTTP1ConnectionWithPipelinedRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := servePipeGateway(t, New(Config{Inspect: inspectVerdicts})).connect(firstIP)
+		c := servePipeGateway(t, New(Config{Inspect: inspectVerdicts})).connect()
 		earlier := gatewayRequest("kv/put", "{}")
 		c.send(c.client, earlier)
 		c.send(c.client, gatewayRequest("kv/txn", "refuse."))

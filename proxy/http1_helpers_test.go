@@ -60,17 +60,7 @@ func servePipeGateway(t *testing.T, p *Proxy) *pipeGateway {
 	return g
 }
 
-// These addresses only label pipes.
-var firstIP, secondIP = net.IPv4(127, 0, 0, 1), net.IPv4(127, 0, 0, 2)
-
-type connFromIP struct {
-	net.Conn
-	ip net.IP
-}
-
-func (c connFromIP) RemoteAddr() net.Addr { return &net.TCPAddr{IP: c.ip} }
-
-// An gatewayConn is like a scriptedConn for HTTP/1.1.
+// A gatewayConn is like a scriptedConn for HTTP/1.1.
 type gatewayConn struct {
 	t                          *testing.T
 	client, member             net.Conn
@@ -79,11 +69,11 @@ type gatewayConn struct {
 }
 
 // connect opens a connection, whose client must send something before the next one is opened.
-func (g *pipeGateway) connect(ip net.IP) *gatewayConn {
+func (g *pipeGateway) connect() *gatewayConn {
 	client, proxySide := net.Pipe()
 	member, proxyToMember := net.Pipe()
 	g.dials <- proxyToMember
-	g.listener.accepts <- acceptResult{conn: connFromIP{proxySide, ip}}
+	g.listener.accepts <- acceptResult{conn: proxySide}
 
 	c := &gatewayConn{t: g.t, client: client, member: member}
 	go func() { _, _ = io.Copy(&c.received, client) }()
@@ -100,11 +90,5 @@ func (c *gatewayConn) send(from net.Conn, text string) {
 	if _, err := io.WriteString(from, text); err != nil {
 		c.t.Fatal(err)
 	}
-	synctest.Wait()
-}
-
-// close disconnects the client and the member, and waits for the proxy to notice.
-func (c *gatewayConn) close() {
-	_, _ = c.client.Close(), c.member.Close()
 	synctest.Wait()
 }

@@ -91,7 +91,8 @@ func (c *Conn) canRenew(l read, w Watch, r *reset) bool {
 	// unless the client has been told to list. That error would fail a waiter for a lock, though.
 	skipsRevisions := w.StartRevision > l.revision+1 && l.claimant != c && !c.info.IsHTTP1
 	isWaiter := l.kind == firstRecord && (w.Keys.IsSingleKey() || w.StartRevision == l.revision)
-	return isWaiter || !(skipsRevisions || c.mayBeIdleAt(l, r)) || c.wasToldToList(l, r)
+	isAmbiguous := skipsRevisions || c.mayBeIdleAt(l, r)
+	return isWaiter || !isAmbiguous || c.wasToldToList(l, r)
 }
 
 // mayBeIdleAt reports whether a drained client could resume its watch from l's revision. Over HTTP/1.1, that is

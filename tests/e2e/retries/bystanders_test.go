@@ -126,7 +126,7 @@ func TestLargeRefusal_FailsNoOtherCall(t *testing.T) {
 			},
 		})
 		require.NoError(t, err)
-		defer c.Close()
+		defer func() { _ = c.Close() }()
 
 		ctx, bystander := testContext(t), harness.NewStrictClients(t)
 		bystander.Go(func(n int) error {
@@ -134,7 +134,7 @@ func TestLargeRefusal_FailsNoOtherCall(t *testing.T) {
 			return err
 		})
 		bystander.WaitForRounds(t, 1)
-		assert.ErrorIs(t, putAndRead(ctx, c, keyOf(t), strings.Repeat("v", size), compacted), rpctypes.ErrCompacted)
+		require.ErrorIs(t, putAndRead(ctx, c, keyOf(t), strings.Repeat("v", size), compacted), rpctypes.ErrCompacted)
 		bystander.WaitForRounds(t, 1)
 		bystander.Stop(t)
 		assert.EqualValues(t, 1, numDials.Load(), "connections")
