@@ -15,8 +15,8 @@ import (
 )
 
 // TestReset_ReachesAPIServerThatPassesListsToEtcd keeps asking for a list of Nodes that is older than the watch
-// cache. kube-apiserver sends such a list to etcd on the cache's own connection. After the drain, a list
-// overtakes the resumed watch, but renews nothing.
+// cache. kube-apiserver sends such a list to etcd on the cache's own connection. After the drain, a list can
+// overtake the resumed watch, but renews nothing. The test does not force that order.
 func TestReset_ReachesAPIServerThatPassesListsToEtcd(t *testing.T) {
 	requireKubernetes(t)
 	t.Parallel()
