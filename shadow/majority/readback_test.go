@@ -2,6 +2,7 @@ package majority
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/simtest"
 )
 
@@ -203,6 +205,22 @@ func TestReadBack_SilenceCostsOneWait(t *testing.T) {
 			time.Sleep(300 * time.Millisecond)
 			f.relay(f.invoke(f.m1, putKey("a")))
 		}
+		f.wantExchange(putKey("a"), protected)
+	})
+}
+
+// After a stall, the members serve again until a second before the next probe shows that.
+func TestReadBack_AsksPeersThatHaveMissedProbe(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.m2.SetPaused(true)
+		f.m3.SetPaused(true)
+		isConnected := func(m *cluster.Member) bool { return m.ID != f.m1.ID && m.Liveness() >= cluster.Connected }
+		for slices.ContainsFunc(f.cfg.Members.View().Members, isConnected) {
+			time.Sleep(time.Millisecond)
+		}
+		f.m2.SetPaused(false)
+		f.m3.SetPaused(false)
 		f.wantExchange(putKey("a"), protected)
 	})
 }
