@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 
@@ -55,7 +56,7 @@ func TestNoWatch_LosesNoWrite(t *testing.T) {
 }
 
 func testSkippedWriteWithoutWatches(t *testing.T, obstacle http.HandlerFunc, opts load.ConditionalOptions) {
-	c, m, p := startWithoutWatches(t, obstacle)
+	c, m, p := startWithoutWatches(t, obstacle, new(probeTrap))
 	stalls, stopwatch := harness.MonitorStalls(t, c.Members...), newStopwatch()
 	opts.Reference, opts.DialOptions = c.OtherMembers(m)[0].Client(), stopwatch.dialOptions()
 	l := startLoadOn(t, m, p.ClientURL, opts)
@@ -80,13 +81,17 @@ func testSkippedWriteWithoutWatches(t *testing.T, obstacle http.HandlerFunc, opt
 // TestNoWatch_LosesNoDeletion has a client that only deletes, so that no put can expose its member.
 func TestNoWatch_LosesNoDeletion(t *testing.T) {
 	t.Parallel()
-	for name, keysPerDeletion := range map[string]int{"single keys": 1, "ranges": 3} {
+	for name, tt := range map[string]struct {
+		keysPerDeletion int
+		missesProbes    bool
+	}{"single keys": {1, false}, "ranges": {3, false}, "all members miss a probe": {1, true}} {
 		t.Run(name, func(t *testing.T) {
 			harness.RepeatIfSkipped(t, func(t *testing.T) {
-				c, m, p := startWithoutWatches(t, failWith(codes.Unavailable))
+				var probes probeTrap
+				c, m, p := startWithoutWatches(t, failWith(codes.Unavailable), &probes)
 				d := &deleter{
-					keys:            load.KeySet{Prefix: prefix + "garbage/", Count: 2000 * keysPerDeletion},
-					keysPerDeletion: keysPerDeletion,
+					keys:            load.KeySet{Prefix: prefix + "garbage/", Count: 2000 * tt.keysPerDeletion},
+					keysPerDeletion: tt.keysPerDeletion,
 				}
 				require.NoError(t, d.keys.Populate(t.Context(), c.Client()))
 				stalls := harness.MonitorStalls(t, c.Members...)
@@ -97,6 +102,9 @@ func TestNoWatch_LosesNoDeletion(t *testing.T) {
 				traffic.MaxInFlight = 10
 				traffic.GoAtRate(100, load.Forever, d.deleteNext)
 				waitForRequests(t, traffic, 50)
+				if tt.missesProbes {
+					probes.spring(t)
+				}
 				if !isServedBy(t, d.client, m) {
 					t.Skipf("the client has left %s, as happens after a slow probe", m.Name)
 				}
@@ -201,16 +209,26 @@ func isServedBy(t *testing.T, client *clientv3.Client, m *cluster.Member) bool {
 // startWithoutWatches starts a cluster and a proxy whose own watches never reach a member. obstacle handles them
 // instead. The clients' watches work as usual.
 func startWithoutWatches(
-	t *testing.T, obstacle http.HandlerFunc,
+	t *testing.T, obstacle http.HandlerFunc, probes *probeTrap,
 ) (c *cluster.Cluster, follower *cluster.Member, p *parallax.Process) {
 	t.Helper()
 	var endpoints []string
 	numAttempts := make([]atomic.Int64, 3)
 	c, follower = startCluster(t, func(m *cluster.Member) error {
 		attempts := &numAttempts[len(endpoints)]
-		endpoint := startForwarder(t, m, func(w http.ResponseWriter, r *http.Request) {
-			attempts.Add(1)
-			obstacle(w, r)
+		numTrapped := &probes.numTrapped[len(endpoints)]
+		endpoint := startForwarder(t, m, func(w http.ResponseWriter, r *http.Request) bool {
+			switch {
+			case r.URL.Path == pb.Watch_Watch_FullMethodName:
+				attempts.Add(1)
+				obstacle(w, r)
+			case r.URL.Path == pb.Maintenance_Status_FullMethodName && probes.isSet.Load():
+				<-r.Context().Done()
+				numTrapped.Add(1)
+			default:
+				return false
+			}
+			return true
 		})
 		m.Flags = []string{"--advertise-client-urls=" + endpoint}
 		endpoints = append(endpoints, endpoint)
@@ -224,9 +242,25 @@ func startWithoutWatches(
 	return c, follower, p
 }
 
-// startForwarder starts a server that passes Parallax's own watches to handleWatch, and all other calls to m. It
-// returns the server's URL.
-func startForwarder(t *testing.T, m *cluster.Member, handleWatch http.HandlerFunc) string {
+// A probeTrap lets Parallax's Status requests time out, as they do during a stall of the members or of Parallax.
+type probeTrap struct {
+	isSet      atomic.Bool
+	numTrapped [3]atomic.Int64
+}
+
+// spring returns once every member has missed a probe.
+func (p *probeTrap) spring(t *testing.T) {
+	t.Helper()
+	p.isSet.Store(true)
+	defer p.isSet.Store(false)
+	for i := range p.numTrapped {
+		harness.Eventually(t, "a probe to time out", func() bool { return p.numTrapped[i].Load() >= 2 })
+	}
+}
+
+// startForwarder starts a server that passes all calls to m, except for those of Parallax's own that intercept
+// handles. It returns the server's URL.
+func startForwarder(t *testing.T, m *cluster.Member, intercept func(http.ResponseWriter, *http.Request) bool) string {
 	t.Helper()
 	target, err := url.Parse(m.ClientURL)
 	require.NoError(t, err)
@@ -240,9 +274,7 @@ func startForwarder(t *testing.T, m *cluster.Member, handleWatch http.HandlerFun
 	}
 
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/etcdserverpb.Watch/Watch" && strings.HasPrefix(r.UserAgent(), "parallax") {
-			handleWatch(w, r)
-		} else {
+		if !strings.HasPrefix(r.UserAgent(), "parallax") || !intercept(w, r) {
 			relay.ServeHTTP(w, r)
 		}
 	}))
