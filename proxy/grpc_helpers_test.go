@@ -106,6 +106,7 @@ type inspectFunc = func(inspect.Conn) (inspect.Handler, Gate)
 type startFunc inspect.StartFunc
 
 func (f startFunc) StartCall(call inspect.Call) inspect.Inspector { return f(call) }
+func (startFunc) OnRequest(inspect.Request)                       {}
 func (startFunc) EndUndecodedCall(uint32, int)                    {}
 func (startFunc) OnUndecodable()                                  {}
 func (startFunc) Close()                                          {}

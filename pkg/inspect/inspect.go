@@ -30,6 +30,8 @@ type Client struct {
 
 // A Handler is the shadow's side of one client connection. Its methods must not block.
 type Handler interface {
+	// OnRequest is called for the headers of every request, whether or not it is a call.
+	OnRequest(Request)
 	// StartCall is a [StartFunc].
 	StartCall(Call) Inspector
 	// EndUndecodedCall is called at the end of a call whose [Inspector] was interrupted without a code.
@@ -39,6 +41,14 @@ type Handler interface {
 	OnUndecodable()
 	// Close is called last.
 	Close()
+}
+
+// A Request holds headers as the client has sent them, so escape them before displaying them.
+type Request struct {
+	// Path is the method of a gRPC call, or else the target of the request.
+	Path, UserAgent string
+	// IsUpgrade is set if the client asks to leave HTTP/1.1, as it does for a WebSocket.
+	IsUpgrade bool
 }
 
 // A Call describes a call whose request headers have just arrived.

@@ -37,6 +37,7 @@ type headerFields struct {
 	grpcTimeout string
 	status      string // the :status pseudo-header
 	token       string // etcd's auth token
+	userAgent   string
 }
 
 // A cachedBlock is an encoded header block together with its decoded fields.
@@ -139,6 +140,8 @@ func (h *headerDecoder) onField(f hpack.HeaderField) {
 		h.token = f.Value
 	case "authorization", "grpc-metadata-authorization":
 		h.token = cmp.Or(h.token, f.Value) // etcd accepts a token under this name too, but prefers the other
+	case "user-agent":
+		h.userAgent = f.Value
 	case ":status":
 		h.status = f.Value
 	}

@@ -70,6 +70,9 @@ func (t *Tap) onRequestPart(part http1.Part) (reason FailureReason) {
 		if len(p.unanswered) == maxPipelined {
 			return ReasonMemory
 		}
+		t.onRequest(inspect.Request{
+			Path: request.RequestURI, UserAgent: request.UserAgent(), IsUpgrade: request.Header.Get("Upgrade") != "",
+		})
 		p.sending = exchange{isHead: request.Method == http.MethodHead}
 		if request.Method == http.MethodPost && gatewayMethod(request.RequestURI) != "" {
 			p.sending.streamID = (t.highestStreamID+1)&maxStreamID | 1 // 1, 3, 5 and so on
