@@ -116,7 +116,7 @@ func TestStatus_SaysWhichInstanceResponded(t *testing.T) {
 	host, err := os.Hostname()
 	require.NoError(t, err)
 	for _, p := range []serveProcess{first, second} {
-		want := fmt.Sprintf("Reported by the proxy with PID %d on %s (http://127.0.0.1:", p.Process.Pid, host)
+		want := fmt.Sprintf("proxy with PID %d on %s, listening on http://127.0.0.1:", p.Process.Pid, host)
 		if text, _ := runStatus(t, p.adminAddr); !strings.Contains(strings.Join(strings.Fields(text), " "), want) {
 			t.Errorf("the text does not contain %q:\n%s", want, text)
 		}

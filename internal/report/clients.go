@@ -13,6 +13,11 @@ type ClientStatus struct {
 	// Connections is the number of connections that are being relayed. Unlike the members' counts, it
 	// includes connections to load balancers and to endpoints that have not identified themselves.
 	Connections int `json:"connections"`
+	// Table lists up to 50 of the clients that are connected or have been active in the last five minutes. Those that
+	// need attention come first. It is empty with --shadow=false, and for a user from whom key names are hidden.
+	Table List[ClientRow] `json:"table"`
+	// NumUnlisted is the number of such clients that are not in the table.
+	NumUnlisted int `json:"unlisted,omitempty"`
 	// ListenURLs lists the configured client URLs.
 	ListenURLs List[string] `json:"listen_urls"`
 	// ResetsWatches is true if --reset-watches is in effect, as auto or as true.
@@ -57,11 +62,13 @@ const (
 	// notice a divergence, could not protect the clients as configured, has recently refused a
 	// connection, or knows of an expired certificate.
 	SafetyDegraded ClientSafety = "degraded"
-	// SafetyNoClients means that no client is connected.
+	// SafetyNoClients means that no client is connected, or that the connected clients are idle: responses wait for
+	// a majority, but none has been protected on an open connection or in the last five minutes.
 	SafetyNoClients ClientSafety = "no_clients"
 	// SafetyMoved means that clients have left a divergent member, but may still cache its data.
 	SafetyMoved ClientSafety = "moved"
-	// SafetyProtected means that responses wait for a majority. This is the healthy state by default.
+	// SafetyProtected means that responses wait for a majority, and that one has been protected on an open connection
+	// or in the last five minutes. This is the healthy state by default.
 	SafetyProtected ClientSafety = "protected"
 	// SafetyMonitored means that clients use only members that are being compared and are not known to
 	// differ, but that some or all responses do not wait for a majority. A client can then read wrong

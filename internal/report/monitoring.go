@@ -9,7 +9,7 @@ type MonitoringStatus struct {
 	// Headline says in a few words whether the members have the same data. It is normally the
 	// report's status. Its wording may change between releases.
 	Headline string `json:"headline"`
-	// Settings describes the mode, the client listeners and the flags that protect clients. Its
+	// Settings describes the process and its client listeners, and then the flags that protect clients. Its
 	// wording may change between releases.
 	Settings List[Detail] `json:"settings"`
 	// LastHour has an entry for each of the last 60 minutes in which the instance was running, oldest

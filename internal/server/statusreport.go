@@ -14,7 +14,7 @@ import (
 )
 
 // statusReport returns the current state of the cluster and of this instance. It sends no requests
-// to the members, and is safe for concurrent use. Unless showsKeys is true, the report names no key.
+// to the members, and is safe for concurrent use. Unless showsKeys is true, the report names no key, and lists no client.
 func (s *server) statusReport(showsKeys bool) *report.Report {
 	names := s.names
 	if !showsKeys {
@@ -55,6 +55,7 @@ func (s *server) statusReport(showsKeys bool) *report.Report {
 		s.addRouting(members)
 		state.Proxy = s.proxyState(incidentID)
 		state.Proxy.NumConnections = s.addClientConnections(members)
+		state.Proxy.HidesClients = !showsKeys
 	}
 
 	r := status.Build(state)
@@ -86,6 +87,16 @@ func (s *server) proxyState(incidentID string) *status.ProxyState {
 	// A proxy that has only just started is not idle, even if no client has connected yet.
 	if since := time.Now().Add(-status.IdleTime); s.startedAt.Before(since) {
 		state.IsIdle = len(s.proxy.EndpointsUsedSince(since)) == 0
+	}
+	if s.roster != nil {
+		view := s.members.View()
+		state.Clients = s.roster.Clients()
+		state.MemberAt = func(ep endpoint.Endpoint) string {
+			if m := view.MemberAt(ep); m != nil {
+				return s.names.Member(m.ID)
+			}
+			return ep.String()
+		}
 	}
 	if s.cfg.WaitsForMajority() {
 		state.Majority = s.majorityState()

@@ -109,7 +109,7 @@ func testObserver(t *testing.T) {
 		other = cp2
 	}
 
-	host.waitFor(t, "parallax status", consistent, "Reported by the observer")
+	host.waitFor(t, "parallax status", consistent, "^Mode +observer")
 	host.run(t, "parallax log")
 
 	stop := startPortForwards(t, other, kubernetesPage.block(t, "port-forward"))

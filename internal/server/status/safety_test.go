@@ -14,6 +14,7 @@ import (
 	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/cluster/routing"
 	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/server/roster"
 	"github.com/etcd-parallax/parallax/pkg/endpoint"
 	"github.com/etcd-parallax/parallax/proxy"
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -29,6 +30,7 @@ var established = majority.Status{Phase: majority.Established}
 func newBusyFixture() *fixture {
 	f := newFixture()
 	f.Proxy.NumConnections = 62
+	f.Proxy.Clients = []roster.Client{{Standing: roster.Protected, HasProtectedResponse: true}}
 	f.member("1").ClientConnections, f.member("3").ClientConnections = new(60), new(2)
 	return f
 }

@@ -19,10 +19,6 @@ func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "%s".`,
 			r.Incident.ID, cmp.Or(r.Monitoring.LogCommand, "parallax log"))) // an older instance reports no command
 	}
-	if m := r.Monitoring; m != nil {
-		details = append(details, fmt.Sprintf("Reported by the %s with PID %d on %s (%s).",
-			m.Mode, m.Instance.PID, m.Instance.Host, strings.Join(m.Instance.ListenURLs, ", ")))
-	}
 
 	opts.VerdictFirst = true
 	opts.LinesAfterTables = details
