@@ -33,6 +33,11 @@ type Refusal struct {
 	HasEnded bool
 }
 
+// ConcernsOneClient reports whether the client itself may be the cause, so that others would be served.
+func (r Refusal) ConcernsOneClient() bool {
+	return r.Reason == reasonTLSHandshake || r.Reason == reasonRequestFiltered
+}
+
 // An Admission describes whether clients get through the proxy.
 type Admission struct {
 	// HasServed is set once a member has responded to any client.

@@ -55,6 +55,18 @@ func (f *fixture) refuse(age time.Duration, hasEnded bool) {
 	f.Proxy.Admission.Refusals = []proxy.Refusal{{LastAt: f.Now.Add(-age), Err: errors.New("no"), HasEnded: hasEnded}}
 }
 
+// refuseHandshakes leaves the proxy with only a client that has tried to connect for some time.
+func (f *fixture) refuseHandshakes(duration time.Duration) {
+	f.refuse(0, false)
+	refusal := &f.Proxy.Admission.Refusals[0]
+	refusal.Reason, refusal.FirstAt, f.Proxy.NumConnections = "tls_handshake", f.Now.Add(-duration), 0
+}
+
+func (f *fixture) offerOnlyHTTP(clientProtocol roster.Protocol) {
+	f.Members, f.EndpointProblems = nil, []cluster.Problem{{Cause: cluster.CauseNoGRPC}}
+	f.Proxy.Clients[0].Protocol = clientProtocol
+}
+
 func TestBuild_JudgesClientSafety(t *testing.T) {
 	for name, tt := range map[string]struct {
 		setUp func(*fixture)
@@ -98,6 +110,18 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 			f.refuse(time.Minute, false)
 			f.Proxy.NumConnections = 0
 		}, report.SafetyNotServed},
+		"one command has a wrong certificate": {
+			func(f *fixture) { f.refuseHandshakes(5 * time.Second) }, report.SafetyDegraded,
+		},
+		"the application has a wrong certificate": {
+			func(f *fixture) { f.refuseHandshakes(time.Minute) }, report.SafetyNotServed,
+		},
+		"HTTP client of an HTTP load balancer": {
+			func(f *fixture) { f.offerOnlyHTTP(roster.HTTP) }, report.SafetyDegraded,
+		},
+		"gRPC client of an HTTP load balancer": {
+			func(f *fixture) { f.offerOnlyHTTP(roster.GRPC) }, report.SafetyNotServed,
+		},
 		"wait inactive": {
 			func(f *fixture) { f.Proxy.Majority = &MajorityState{Status: established} }, report.SafetyDegraded,
 		},
