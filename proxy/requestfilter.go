@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/textproto"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -23,6 +24,11 @@ const misdirectedBody = "Parallax rejected this request because it came from a w
 
 // headerTerminator is the empty line that ends an HTTP/1.1 header.
 const headerTerminator = "\r\n\r\n"
+
+// probePattern matches a request line, after its method, that asks for etcd's version or health, or for
+// one check such as /readyz/linearizable_read. Gateway clients and load balancers send these GET requests
+// under any host name, and a page learns little from them.
+var probePattern = regexp.MustCompile(`^/(version|health|(livez|readyz)(/\w+)?)[? ]`)
 
 // A requestFilter checks the HTTP/1.1 requests on one plaintext client connection, to keep web
 // pages from using the proxy's access to etcd.
@@ -104,7 +110,7 @@ func (f *requestFilter) allow(b []byte) bool {
 
 		// A client of the JSON gateway may know the proxy by a name from /etc/hosts, so refuse a name only
 		// if a page could have sent the request.
-		mayBeFromPage := isFromWebPage(h) || (!f.done && !isVersionOrHealth(target))
+		mayBeFromPage := isFromWebPage(h) || (!f.done && !probePattern.MatchString(target))
 		if f.checkRebinding && mayBeFromPage && !trust.IsSafeFromDNSRebinding(h.Get("Host")) {
 			return false
 		}
@@ -118,13 +124,6 @@ func (f *requestFilter) allow(b []byte) bool {
 func (f *requestFilter) giveUp() bool {
 	f.done = !f.checkOrigin && len(f.hosts) == 0
 	return f.done
-}
-
-// isVersionOrHealth reports whether target, the request line after its method, asks for /version or
-// /health. Clients of the JSON gateway need these GET requests, and a page learns little from them.
-func isVersionOrHealth(target string) bool {
-	end := strings.IndexAny(target, "? ")
-	return end >= 0 && (target[:end] == "/version" || target[:end] == "/health")
 }
 
 func (f *requestFilter) allowsHost(hostport string) bool {

@@ -35,7 +35,8 @@ func (g *requestGuard) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	header.Set("Cache-Control", "no-store")
 
 	switch {
-	case g.checkHost && !trust.IsSafeFromDNSRebinding(r.Host):
+	case g.checkHost && !trust.IsSafeFromDNSRebinding(r.Host) && !isProbe(r):
+		// Probes are exempt, because a load balancer sends them under its own name for the backend.
 		writeText(w, http.StatusMisdirectedRequest,
 			"To prevent DNS rebinding attacks, this listener rejects requests that use a host name other than "+
 				"localhost. Use localhost or an IP address such as 127.0.0.1.\n")

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -25,7 +26,7 @@ func TestRequestGuard_RejectsDNSRebinding(t *testing.T) {
 			"evil.example": 421, "evil.example:23791": 421, "127.0.0.1.evil.example": 421,
 			"localhost.evil.example": 421, "1.2.3": 421, "[evil]:1": 421, "localhost,evil": 421,
 		} {
-			for _, path := range []string{"/metrics", "/livez"} {
+			for _, path := range []string{"/metrics", "/readyz?verbose"} {
 				result := doRequest(t, http.MethodGet, "http://"+address+path, func(r *http.Request) { r.Host = host })
 				assert.Equal(t, want, result.status, "Host %q, %s: %q", host, path, result.body)
 				if want == 421 {
@@ -33,9 +34,25 @@ func TestRequestGuard_RejectsDNSRebinding(t *testing.T) {
 				}
 			}
 		}
-		if got := sendRawRequest(t, address, "GET /livez HTTP/1.0\r\n\r\n"); !strings.HasSuffix(got, "200 OK") {
-			t.Errorf("a health check without a Host got %s", got)
+		if got := sendRawRequest(t, address, "GET /metrics HTTP/1.0\r\n\r\n"); !strings.HasSuffix(got, "200 OK") {
+			t.Errorf("a scrape without a Host got %s", got)
 		}
+	}
+}
+
+// nginx sends the name of its upstream block as the Host.
+func TestRequestGuard_AdmitsProbesUnderAnyName(t *testing.T) {
+	srv := startServer(t, func(s *Server) {
+		s.MetricsURLs = parseURLs("http://127.0.0.1:0")
+		s.ReadinessChecks = []ReadinessCheck{{Name: "etcd", Ready: func() error { return errors.New("10.0.0.1") }}}
+	})
+	useName := func(r *http.Request) { r.Host = "etcd" }
+	for _, address := range []string{srv.adminAddr, srv.metricsAddr} {
+		assert.Equal(t, http.StatusOK, doRequest(t, http.MethodGet, "http://"+address+"/livez", useName).status)
+
+		result := doRequest(t, http.MethodGet, "http://"+address+"/readyz", useName)
+		assert.Equal(t, http.StatusServiceUnavailable, result.status)
+		assert.NotContains(t, result.body, "10.0.0.1", "a web page could read the reason")
 	}
 }
 

@@ -48,6 +48,13 @@ func TestWebPage_CannotReadThroughItsOwnHostName(t *testing.T) {
 			} {
 				assert.Equal(t, http.StatusOK, statusOf(method, p.ClientURL+path, "etcd.internal:2379"), path)
 			}
+			// nginx sends the name of its upstream block.
+			for _, url := range []string{
+				p.ClientURL + "/livez", p.ClientURL + "/readyz", p.ClientURL + "/readyz/linearizable_read",
+				p.AdminURL + "/livez",
+			} {
+				assert.Equal(t, http.StatusOK, statusOf(http.MethodGet, url, "etcd"), url)
+			}
 			_, err := harness.Connect(t, p.ClientURL).Get(t.Context(), secretKey)
 			assert.NoError(t, err)
 		})
