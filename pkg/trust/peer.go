@@ -26,7 +26,7 @@ type socket struct{ local, remote netip.AddrPort }
 
 // IsRootOrSelf reports whether the other end of conn belongs to root or to the user of this process.
 // It returns false if the user is unknown: conn is not a TCP connection on loopback, the peer has closed
-// it, or the system has no /proc.
+// it, the user namespace does not map the user, or the system has no /proc.
 func (p *Peers) IsRootOrSelf(conn net.Conn) bool {
 	own, isTCP := conn.LocalAddr().(*net.TCPAddr)
 	if !isTCP {
@@ -54,14 +54,14 @@ func listOwnSockets() map[socket]bool {
 		return nil
 	}
 
-	self := uint64(os.Geteuid())
+	self, overflow := uint64(os.Geteuid()), overflowID("uid")
 	sockets := map[socket]bool{}
 	//nolint:staticcheck // It suggests netlink; see Peers.
 	for _, read := range []func() (procfs.NetTCP, error){proc.NetTCP, proc.NetTCP6} {
 		list, _ := read() // IPv6 may be disabled
 		for _, s := range list {
 			// A closed socket has no inode, and can show UID 0 whoever owned it.
-			isOwn := s.Inode != 0 && (s.UID == 0 || s.UID == self)
+			isOwn := s.Inode != 0 && (s.UID == 0 || s.UID == self) && int(s.UID) != overflow
 			if isOwn && s.RemAddr.IsLoopback() {
 				local, remote := addrPort(s.LocalAddr, uint16(s.LocalPort)), addrPort(s.RemAddr, uint16(s.RemPort))
 				sockets[socket{local, remote}] = true

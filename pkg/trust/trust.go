@@ -4,7 +4,8 @@
 //
 // The trusted users are root, the system accounts, the user of Parallax's container image, the user
 // of this process, and the user who started the process with sudo. Everyone else is an ordinary
-// user. The checks look only at owners and mode bits, and ignore ACLs.
+// user, as is the ID that a user namespace shows for unmapped users. The checks look only at owners
+// and mode bits, and ignore ACLs.
 //
 // See docs/design/security.md for the threat model and the remaining risks.
 package trust
@@ -33,10 +34,12 @@ const (
 // ErrUntrusted is wrapped by the error for a path or listener that an ordinary user controls.
 var ErrUntrusted = errors.New("not trusted")
 
-func isTrustedUser(uid uint32) bool { return isTrusted(uid, os.Geteuid(), "SUDO_UID") }
+func isTrustedUser(uid uint32) bool {
+	return isTrusted(uid, os.Geteuid(), "SUDO_UID") && int(uid) != overflowID("uid")
+}
 
 func isTrustedGroup(gid uint32) bool {
-	return gid != usersGroupID && isTrusted(gid, os.Getegid(), "SUDO_GID")
+	return gid != usersGroupID && isTrusted(gid, os.Getegid(), "SUDO_GID") && int(gid) != overflowID("gid")
 }
 
 // isTrusted reports whether a UID or GID is trusted. ownID is this process's ID of the same kind,
