@@ -48,7 +48,7 @@ func (l *loader) readEnv(environ []string) {
 		case kubernetesServiceEnvPattern.MatchString(envName):
 			// Kubernetes set this variable, not the operator. Real options must be matched first,
 			// because PARALLAX_REUSE_PORT also fits the pattern.
-		case isMisspelledOption(name, l.options):
+		case isMisspelledOption(name, l.options), EtcdFlagHint(name) != "":
 			// Fail instead of warning, because the intended option may restrict access. A typo in
 			// PARALLAX_TRUSTED_CA_FILE must not turn off client authentication.
 			err := errors.New("unknown environment variable" + l.suggestionSuffix(name, envVarName))

@@ -9,6 +9,9 @@ import (
 // suggests the most similar option. format converts the option's name to the
 // spelling of the source, such as that of an environment variable.
 func (l *loader) suggestionSuffix(name string, format func(option string) string) string {
+	if hint := EtcdFlagHint(name); hint != "" {
+		return "; " + hint
+	}
 	if option := SuggestFlag(name, l.options); option != "" {
 		return "; did you mean " + format(option) + "?"
 	}

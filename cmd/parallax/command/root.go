@@ -174,6 +174,10 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 			name, _, _ = strings.Cut(shorthands, "=")
 			flag = "-" + unknown.GetSpecifiedName()
 		}
+		if hint := config.EtcdFlagHint(name); hint != "" && cmd.Flags().Lookup("listen-client-urls") != nil {
+			return cli.UsageErrorf("unknown flag %s; %s", flag, hint)
+		}
+
 		suggestion := config.SuggestFlag(name, cmd.Flags())
 		isOutputFlag := slices.Contains([]string{"-o", "--output", "-w", "--write-out"}, flag)
 		if isOutputFlag && suggestion == "" && cmd.Flags().Lookup("log-format") != nil {
