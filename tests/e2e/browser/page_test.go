@@ -48,6 +48,9 @@ func TestStatusPage(t *testing.T) {
 		"words are not broken":       testWordsAreNotBroken,
 		"copy with the keyboard":     testCopyWithKeyboard,
 		"keys that caused a tie":     testKeysOfTie,
+		"selected time is kept":      testSelectedTime,
+		"right-to-left text":         testRightToLeft,
+		"flags are not broken":       testFlagsAreNotBroken,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

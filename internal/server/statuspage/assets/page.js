@@ -73,10 +73,14 @@ function renderClients(report) {
   setChildren(byId('diagram'), [drawDiagram(report)]);
 }
 
+// copyLabels holds, by command, the label that a Copy button shows for a few seconds after a click.
+const copyLabels = new Map();
+
 function renderSteps({ next_steps: steps = [], last_incident: lastIncident, monitoring: { clients } }) {
   setChildren(byId('steps'), steps.map(({ text, command }) => element('li', { 'data-id': command ?? text },
     element('p', {}, text),
-    command && element('div', { class: 'command' }, element('code', {}, command), element('button', {}, 'Copy')))));
+    command && element('div', { class: 'command' }, element('code', {}, command),
+      element('button', { 'aria-live': 'polite' }, copyLabels.get(command) ?? 'Copy')))));
   byId('steps-section').hidden = steps.length === 0;
 
   // Don't claim that no action is needed after a resolved incident. Its history may still ask the
@@ -89,29 +93,28 @@ function renderSteps({ next_steps: steps = [], last_incident: lastIncident, moni
 function copyCommand({ target }) {
   if (!target.matches('button')) return;
   getSelection().selectAllChildren(target.previousSibling);
-  document.execCommand('copy');
-}
+  target.textContent = document.execCommand('copy') ? 'Copied' : 'Failed';
 
-// markFlags wraps each flag in an element, because browsers would otherwise break the line after "--".
-const markFlags = (text) => text.split(/(?<=^| )(--[a-z-]{1,24})/)
-  .map((part, i) => (i % 2 ? element('code', { class: 'flag' }, part) : part));
+  const command = target.closest('li').dataset.id;
+  copyLabels.set(command, target.textContent);
+  setTimeout(() => copyLabels.delete(command), pollIntervalMs); // the next refresh restores the label
+}
 
 // renderDetails fills a description list.
 function renderDetails(id, lines) {
   setChildren(byId(id), lines.map(({ label, text }) => element('div', { 'data-id': label },
-    element('dt', {}, label), element('dd', {}, ...markFlags(text)))));
+    element('dt', {}, label), element('dd', {}, text))));
 }
 
 // differenceRow returns a list item that expands to show what each group of members stores.
 function differenceRow(report, difference) {
   const { kind, key, item_label: item, problem_label: problem } = difference;
-  // The bdi elements keep right-to-left text in a name from reordering the rest.
   const summary = element('summary', {}, element('span', {},
-    element('bdi', { dir: 'ltr' }, key ? element('code', {}, item) : item),
-    element('bdi', { dir: 'ltr', class: 'error' }, memberNames(report, difference.divergent_ids) || 'no majority'),
+    element('span', {}, key ? element('code', {}, item) : item),
+    element('span', { class: 'error' }, memberNames(report, difference.divergent_ids) || 'no majority'),
     element('span', {}, problem)));
   const groups = difference.groups.map((group) => element('p', { class: 'note' },
-    element('b', {}, element('bdi', {}, memberNames(report, group.member_ids))), `: ${group.description}`));
+    element('b', {}, memberNames(report, group.member_ids)), `: ${group.description}`));
 
   // Identify a key's row by the key alone, so that the row stays expanded if its kind changes.
   const id = keyKinds.includes(kind) ? `key ${key}` : `${kind} ${difference.subject}`;
