@@ -48,8 +48,6 @@ const (
 type Table struct {
 	shards  [numShards]shard
 	numKeys atomic.Int64 // not counting tombstones
-	// scanNumber identifies the scan that is running, or that will run next.
-	scanNumber atomic.Uint32
 
 	// scanMu guards scan, and keeps Clear from running in the middle of a page.
 	scanMu sync.Mutex
@@ -65,12 +63,21 @@ func (t *Table) Check(s Sum, readAt int64) Result {
 	switch e := sh.find(s.keyHash); {
 	case e == nil || e.isTombstone():
 		return Unknown
-	case s.modRevision == e.revision && s.digest == e.digest:
+	case e.matches(s):
 		return Matches
 	case s.modRevision == e.revision, s.modRevision < e.revision && e.revision <= readAt, s.modRevision > readAt:
 		return Fails
 	}
 	return Unknown
+}
+
+// Confirms reports whether a majority had the record s at a revision. The table must have been told of every change
+// after the revision followedSince, up to the given one.
+func (t *Table) Confirms(s Sum, revision, followedSince int64) bool {
+	sh := t.lockShard(s.keyHash)
+	defer sh.mu.Unlock()
+	e := sh.find(s.keyHash)
+	return e != nil && e.matches(s) && s.modRevision <= revision && e.heldAt() >= followedSince
 }
 
 // Put records that a majority has written a record.

@@ -2,6 +2,8 @@ package checksum
 
 import (
 	"fmt"
+	"maps"
+	"math/rand/v2"
 	"runtime"
 	"testing"
 	"time"
@@ -171,4 +173,101 @@ func BenchmarkTable(b *testing.B) {
 			}
 		})
 	}
+}
+
+func TestConfirms_NeedsEveryChangeSinceRecordWasRead(t *testing.T) {
+	var table Table
+	table.Put(sum("written", 5, right))
+	table.scanOne(sum("scanned", 5, right), Majority, 20)
+	table.Put(sum("rescanned", 5, right))
+	table.scanOne(sum("rescanned", 5, right), Majority, 20)
+	table.Put(sum("outvoted", 5, right))
+	table.scanOne(sum("outvoted", 5, right), Minority, 20)
+
+	for _, tt := range []struct {
+		record                  Sum
+		revision, followedSince int64
+		want                    bool
+	}{
+		{sum("written", 5, right), 30, 4, true},
+		{sum("written", 5, right), 30, 5, true},
+		{sum("written", 5, right), 30, 6, false},
+		{sum("written", 5, right), 4, 3, false},
+		{sum("written", 5, wrong), 30, 4, false},
+		{sum("written", 6, right), 30, 4, false},
+		{sum("scanned", 5, right), 30, 20, true},
+		{sum("scanned", 5, right), 10, 20, true},
+		{sum("scanned", 5, right), 30, 21, false},
+		{sum("rescanned", 5, right), 30, 20, true},
+		{sum("outvoted", 5, right), 30, 20, false},
+		{sum("unknown", 5, right), 30, 0, false},
+	} {
+		assert.Equal(t, tt.want, table.Confirms(tt.record, tt.revision, tt.followedSince), "%+v", tt)
+	}
+}
+
+func TestConfirms_NoPageFromBeforeForgottenChange(t *testing.T) {
+	t.Run("forgotten", func(t *testing.T) {
+		var table Table
+		table.Put(sum("k", 7, right))
+		table.Forget([]byte("k"))
+		table.scanOne(sum("k", 5, right), Unanimous, 6)
+		assert.False(t, table.Confirms(sum("k", 5, right), 8, 1))
+	})
+	t.Run("no room", func(t *testing.T) {
+		var table Table
+		table.Delete([]byte("k"), 3)
+		table.numKeys.Store(MaxKeys)
+		table.Put(sum("k", 5, right))
+		table.Put(sum("k", 7, right))
+		table.numKeys.Store(0)
+		table.scanOne(sum("k", 5, right), Unanimous, 6)
+		assert.False(t, table.Confirms(sum("k", 5, right), 8, 1))
+	})
+}
+
+// The pages of the scan arrive late or early, and the watches have gaps.
+func TestConfirms_PropertyOnlyTrueRecords(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	var numConfirmed int
+	for range 300 {
+		// stores[r] holds the records at the revision r.
+		stores, changed := []map[string]Sum{{}}, []string{""}
+		for revision := int64(1); revision <= 30; revision++ {
+			key, next := fmt.Sprint(rng.IntN(4)), maps.Clone(stores[revision-1])
+			if next[key] = sum(key, revision, right); rng.IntN(4) == 0 {
+				delete(next, key)
+			}
+			stores, changed = append(stores, next), append(changed, key)
+		}
+
+		var table Table
+		var followedSince int64
+		for reached := int64(1); reached <= 30; reached++ {
+			switch s, exists := stores[reached][changed[reached]]; {
+			case rng.IntN(8) == 0:
+				followedSince = reached
+			case exists:
+				table.Put(s)
+			default:
+				table.Delete([]byte(changed[reached]), reached)
+			}
+			if readAt := min(30, max(1, reached+rng.Int64N(11)-5)); rng.IntN(3) == 0 {
+				for _, s := range stores[readAt] {
+					table.scanOne(s, Unanimous, readAt)
+				}
+			}
+
+			revision := 1 + rng.Int64N(reached)
+			for _, store := range stores {
+				for key, s := range store {
+					if table.Confirms(s, revision, followedSince) {
+						numConfirmed++
+						require.Equal(t, stores[revision][key], s)
+					}
+				}
+			}
+		}
+	}
+	assert.Greater(t, numConfirmed, 1000)
 }

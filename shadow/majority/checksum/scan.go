@@ -53,18 +53,32 @@ func (t *Table) addScanned(s Sum, agreement Agreement, readAt int64) {
 	sh := t.lockShard(s.keyHash)
 	defer sh.mu.Unlock()
 
-	var mayStore bool
-	if e := sh.find(s.keyHash); e == nil {
-		mayStore = readAt >= sh.droppedThrough
-	} else {
-		e.seenIn = t.scanNumber.Load()
-		// If no voter has the remembered record at a revision at which all should, the checksum is stale.
-		isStale := agreement == Unanimous && e.revision <= readAt
-		mayStore = s.modRevision > e.revision || isStale
+	e := sh.find(s.keyHash)
+	if e != nil {
+		e.marks |= isSeen
 	}
-	if mayStore && agreement >= Majority {
+	if agreement < Majority {
+		return
+	}
+
+	if e == nil || !e.matches(s) {
+		if !sh.accepts(e, s, agreement, readAt) {
+			return
+		}
 		t.store(sh, s)
 	}
+	if e = sh.find(s.keyHash); e != nil && e.matches(s) { // unless the table is full
+		e.setHeldAt(readAt)
+	}
+}
+
+// accepts reports whether the record s of a page may replace e, which is nil if the key has no entry.
+func (sh *shard) accepts(e *entry, s Sum, agreement Agreement, readAt int64) bool {
+	if (e == nil || e.isTombstone()) && readAt < sh.droppedThrough {
+		return false
+	}
+	// If no voter has the remembered record at a revision at which all should, the checksum is stale.
+	return e == nil || s.modRevision > e.revision || (agreement == Unanimous && e.revision <= readAt)
 }
 
 // EndScan ends the scan that began at startedAt. If that scan has compared every key on a majority, the older
@@ -74,15 +88,19 @@ func (t *Table) EndScan(startedAt time.Time, isComplete bool) {
 	defer t.scanMu.Unlock()
 
 	const emptyRevision = 1 // the scan of an empty store has no pages
-	revision, number := cmp.Or(t.scan.firstRevision, emptyRevision), t.scanNumber.Add(1)-1
+	revision := cmp.Or(t.scan.firstRevision, emptyRevision)
 	t.scan.firstRevision = 0
-	if !isComplete || startedAt.Before(t.scan.clearedAt) {
-		return
+	if isComplete = isComplete && !startedAt.Before(t.scan.clearedAt); isComplete {
+		t.scan.scannedAt = revision
 	}
 
-	t.scan.scannedAt = revision
 	t.eachShard(func(sh *shard) {
-		t.remove(sh, func(e entry) bool { return e.revision <= revision && (e.isTombstone() || e.seenIn < number) })
+		t.remove(sh, func(e entry) bool {
+			return isComplete && e.revision <= revision && (e.isTombstone() || e.marks&isSeen == 0)
+		})
+		for i := range sh.entries {
+			sh.entries[i].marks &^= isSeen
+		}
 	})
 }
 

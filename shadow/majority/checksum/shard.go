@@ -24,18 +24,32 @@ type entry struct {
 	keyHash  uint64
 	revision int64
 	digest   uint32 // zero for a tombstone
-	seenIn   uint32 // the scanNumber at which the key was last seen
+	// marks has the bit isSeen. The other bits say by how many revisions heldAt is after revision.
+	marks uint32
 }
 
+// isSeen marks an entry whose key the running scan has seen, or that has been written during that scan.
+const isSeen = 1 << 31
+
 func (e entry) isTombstone() bool { return e.digest == 0 }
+
+func (e entry) matches(s Sum) bool { return s.modRevision == e.revision && s.digest == e.digest }
+
+// heldAt returns the latest revision at which a majority is known to have had the record.
+func (e entry) heldAt() int64 { return e.revision + int64(e.marks&^isSeen) }
+
+// setHeldAt errs on the low side if the record is over two billion revisions old.
+func (e *entry) setHeldAt(revision int64) {
+	e.marks = e.marks&isSeen | uint32(min(max(revision, e.heldAt())-e.revision, isSeen-1))
+}
 
 // A shard holds the entries for a share of the key hashes. mu guards all fields.
 type shard struct {
 	mu            sync.Mutex
 	entries       []entry // sorted by keyHash
 	numTombstones int
-	// droppedThrough is the highest revision of a tombstone that was dropped for lack of room. A key without
-	// an entry may have been deleted at any revision up to that one.
+	// droppedThrough is the highest revision of a change that the shard has forgotten, or had no room for. A key
+	// without a record may have changed at any revision up to that one.
 	droppedThrough int64
 }
 
@@ -70,10 +84,11 @@ func (sh *shard) find(keyHash uint64) *entry {
 
 // store makes s the entry of its key in sh, unless that would add a key to a full table.
 func (t *Table) store(sh *shard, s Sum) {
-	next := entry{s.keyHash, s.modRevision, s.digest, t.scanNumber.Load()}
+	next := entry{s.keyHash, s.modRevision, s.digest, isSeen}
 	i, isFound := sh.search(s.keyHash)
 	isNewKey := !next.isTombstone() && (!isFound || sh.entries[i].isTombstone())
 	if isNewKey && t.IsFull() {
+		sh.droppedThrough = max(sh.droppedThrough, s.modRevision)
 		return
 	}
 
@@ -89,17 +104,8 @@ func (t *Table) store(sh *shard, s Sum) {
 	t.count(sh, next, 1)
 
 	if sh.numTombstones > maxTombstones {
-		t.dropTombstones(sh)
+		t.remove(sh, entry.isTombstone)
 	}
-}
-
-func (t *Table) dropTombstones(sh *shard) {
-	for _, e := range sh.entries {
-		if e.isTombstone() {
-			sh.droppedThrough = max(sh.droppedThrough, e.revision)
-		}
-	}
-	t.remove(sh, entry.isTombstone)
 }
 
 // remove drops the entries of sh that match, and releases their memory.
@@ -108,6 +114,7 @@ func (t *Table) remove(sh *shard, matches func(entry) bool) {
 	for _, e := range sh.entries {
 		if matches(e) {
 			t.count(sh, e, -1)
+			sh.droppedThrough = max(sh.droppedThrough, e.revision)
 		} else {
 			kept = append(kept, e)
 		}
