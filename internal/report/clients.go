@@ -82,7 +82,7 @@ const (
 type MajorityStatus struct {
 	// State says how responses are currently handled.
 	State MajorityState `json:"state"`
-	// AreReadsUnprotected is true if the state is active, but the records that reads return are not
+	// AreReadsUnprotected is true if the state is active, but records that the checksums cannot confirm are not
 	// being verified, because the cluster could lose its quorum if a verification read crashed a
 	// member.
 	AreReadsUnprotected bool `json:"reads_unprotected,omitempty"`

@@ -16,6 +16,8 @@ type lane int
 const (
 	smallRecords lane = iota
 	largeRecords
+	// keyCounts is for ranges whose records the checksums have confirmed. It needs no spare voter.
+	keyCounts
 	// The remaining lanes need no spare voter, and never count as overloaded.
 	suspectRecords
 	smallWrites
@@ -29,7 +31,7 @@ const maxSmallBytes = 32 << 10
 // maxReadsInFlight limits the concurrent reads of each lane on one member. Small writes get far more,
 // or peers that are 70 ms away would limit all clients together to about 100 writes a second.
 var maxReadsInFlight = [numLanes]int{
-	smallRecords: 8, largeRecords: 8, suspectRecords: 8, smallWrites: 128, largeWrites: 8,
+	smallRecords: 8, largeRecords: 8, keyCounts: 8, suspectRecords: 8, smallWrites: 128, largeWrites: 8,
 }
 
 func (l lane) readsBack() bool { return l == smallWrites || l == largeWrites }

@@ -52,8 +52,10 @@ func (a agreement) followedBy(revision int64) agreement {
 	return agreement{a.after, max(a.reached, revision)}
 }
 
-// rememberChange records a change that a majority has made.
-func (w *Watcher) rememberChange(change feed.Change) {
+// rememberChange records a change that a majority has made. w.mu must be held, so that no Gate sees a revision
+// as remembered before its checksums.
+func (w *Watcher) rememberChange(next *watchState, change feed.Change) {
+	next.remembered = next.remembered.followedBy(change.Revision())
 	for _, event := range change {
 		if event.GetType() == mvccpb.PUT {
 			w.checksums.Put(sumOf(event.GetKv()))
@@ -61,6 +63,28 @@ func (w *Watcher) rememberChange(change feed.Change) {
 			w.checksums.Delete(event.GetKv().GetKey(), change.Revision())
 		}
 	}
+}
+
+// skipUnremembered starts the remembered revisions over if a majority's watches are beyond them, as when they have
+// just started. An idle cluster would otherwise have none. w.mu must be held.
+func (w *Watcher) skipUnremembered(next *watchState) {
+	delivered := next.majorityRevision(w.comparator.lastOf)
+	if delivered > next.remembered.reached {
+		next.remembered = agreement{delivered, delivered}
+	}
+}
+
+// hasCurrentChecksums reports whether the checksums show that a majority had all records of c at c's revision. See
+// "Confirming reads" in docs/design/majority.md.
+func (w *Watcher) hasCurrentChecksums(s *watchState, c pendingClaim) bool {
+	// A single key without a record is left to a read, which can be batched.
+	hasAllSums := c.Kind == claim.Records && int64(len(c.sums)) == c.Count && (c.Count > 0 || len(c.End) > 0)
+	if !hasAllSums || c.Revision > s.remembered.reached || !s.lineage.isUnbroken() {
+		return false
+	}
+	return !slices.ContainsFunc(c.sums, func(sum checksum.Sum) bool {
+		return !w.checksums.Confirms(sum, c.Revision, s.remembered.after)
+	})
 }
 
 // RememberPage records the records of a page of the scan on which a majority agrees.
@@ -129,6 +153,11 @@ func (l lineage) next(view *cluster.View, now time.Time) lineage {
 }
 
 func (l lineage) isInDoubt() bool { return l.brokenAt.After(l.scannedAt) }
+
+// isUnbroken is like the opposite of isInDoubt, but does not wait for the next tick to notice a break.
+func (l lineage) isUnbroken() bool {
+	return !l.isInDoubt() && slices.ContainsFunc(l.conns, (*cluster.Conn).Alive)
+}
 
 // ClearChecksums drops all checksums, because the cluster has another history now.
 func (w *Watcher) ClearChecksums() {

@@ -83,7 +83,7 @@ func (ds *doubts) see(id doubtID, now time.Time, update func(*doubt)) doubt {
 
 // addSuspect queues the claim of a record that fails its checksum. Its message may still be incomplete.
 func (r *recordWait) addSuspect(c claim.Claim, msg *message) {
-	r.suspects = append(r.suspects, pendingClaim{c, msg})
+	r.suspects = append(r.suspects, pendingClaim{Claim: c, message: msg})
 }
 
 // startSuspectJobs asks the peers about the suspect records, whatever the limits on other verifications say.

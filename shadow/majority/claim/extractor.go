@@ -125,7 +125,10 @@ func (x *Extractor) addPrevious(key []byte, revision int64, previous *mvccpb.Key
 // addRecord claims that key has the record kv at the given revision.
 func (x *Extractor) addRecord(key []byte, revision int64, kv *mvccpb.KeyValue) {
 	content := contentOfRecord(kv, false)
-	x.out.OnRecord(Record{key, kv.GetModRevision(), max(revision, kv.GetModRevision()), content})
+	modRevision := kv.GetModRevision()
+	x.out.OnRecord(Record{
+		Key: key, ModRevision: modRevision, ReadAt: max(revision, modRevision), IsInOrder: true, Content: content,
+	})
 	x.out.OnClaim(Claim{Key: key, Revision: revision, Content: content})
 }
 
