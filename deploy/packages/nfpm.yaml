@@ -34,6 +34,10 @@ contents:
     dst: /usr/share/parallax/parallax.yaml
     file_info: {mode: 0644}
 
+  - src: deploy/prometheus/*.rules.yaml
+    dst: /usr/share/parallax/
+    file_info: {mode: 0644}
+
   - src: deploy/packages/needrestart.conf
     dst: /etc/needrestart/conf.d/parallax.conf
     type: config|noreplace
