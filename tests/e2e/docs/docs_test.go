@@ -77,6 +77,7 @@ var testedElsewhere = map[string]string{
 	sidecarPage:          "TestSidecar_DetectsDivergence and make test-kubernetes",
 	"docs/kubeadm.md":    "TestKubeadmRecipe_* and make test-kubernetes",
 	"docs/monitoring.md": "package e2e/monitoring",
+	"docs/patroni.md":    "package e2e/patroni",
 	"docs/rehearsals.md": "TestDemo_KeptClusterSupportsRehearsals",
 	statefulSetPage:      "TestStatefulSetPage_ChecksWork and make test-kubernetes",
 }

@@ -152,6 +152,8 @@ func TestRPM_HasFilesAndScripts(t *testing.T) {
 		"drwxr-xr-x root /usr/share/licenses/parallax",
 		"-rw-r--r-- root /usr/share/licenses/parallax/LICENSE",
 		"drwxr-xr-x root /usr/share/parallax",
+		"-rw-r--r-- root /usr/share/parallax/parallax-check.rules.yaml",
+		"-rw-r--r-- root /usr/share/parallax/parallax.rules.yaml",
 		"-rw-r--r-- root /usr/share/parallax/parallax.yaml",
 		"-rw-r--r-- root /usr/share/zsh/site-functions/_parallax",
 	}, strings.Split(query(`[%{FILEMODES:perms} %{FILEUSERNAME} %{FILENAMES}\n]`), "\n"))
