@@ -11,6 +11,7 @@ import (
 	"github.com/etcd-parallax/parallax/internal/server/status"
 	"github.com/etcd-parallax/parallax/pkg/escape"
 	"github.com/etcd-parallax/parallax/shadow/divergence"
+	"github.com/etcd-parallax/parallax/shadow/incident"
 )
 
 // Keys are deliberately not a label. They can be sensitive, and their number is
@@ -89,8 +90,20 @@ func boolGauge(name, help string, value func() bool) prometheus.Collector {
 // incidentReport returns a partial report with only the members and the open incident, which is all
 // that the incident metrics need.
 func (s *server) incidentReport() *report.Report {
+	return newIncidentReport(memberstatus.Members(s.members), s.divergenceDetector.Incident().Snapshot(), s.names)
+}
+
+// newIncidentReport returns the report of incidentReport for the members in etcd's member list.
+func newIncidentReport(listed []report.Member, s incident.Snapshot, names status.Namer) *report.Report {
 	r := report.New(time.Now())
-	r.Members = memberstatus.Members(s.members)
-	status.AddIncident(r, s.divergenceDetector.Incident().Snapshot(), s.names)
+	r.Members = listed
+	status.AddIncident(r, s, names)
+
+	// AddIncident appends the members that only the incident knows. An incident briefly outlives the removal
+	// of its member, whose series would then lose their name, and fire the alert a second time. Without any
+	// member list, as after a restart while etcd is unreachable, a nameless alert is better than none.
+	if len(listed) > 0 {
+		r.Members = r.Members[:len(listed)]
+	}
 	return r
 }

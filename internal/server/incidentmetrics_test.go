@@ -75,3 +75,13 @@ func TestIncidentCollector_ExportsEveryMember(t *testing.T) {
 		}
 	}
 }
+
+func TestIncidentReport_OmitsRemovedMember(t *testing.T) {
+	s := incident.Snapshot{State: incident.State{ID: "a"}}
+	s.Suspects = []quorum.MemberID{1}
+	names := status.Namer{MemberName: quorum.MemberID.String, Redactor: redact.New(nil, false)}
+
+	others := []report.Member{{ID: "2", Name: "m2"}, {ID: "3", Name: "m3"}}
+	require.Nil(t, newIncidentReport(others, s, names).Member("1"))
+	require.NotNil(t, newIncidentReport(nil, s, names).Member("1"), "without a member list, it may still be a member")
+}
