@@ -218,3 +218,30 @@ func TestLog_TailPrintsLastLines(t *testing.T) {
 		})
 	}
 }
+
+func TestLog_FollowPrintsTextWhileResponseIsOpen(t *testing.T) {
+	t.Parallel()
+	adminURL := startFakeAdmin(t, func(w http.ResponseWriter, r *http.Request) {
+		const finding = `{"seq":%d,"event":"divergence","divergent":["m1"],"kind":%q,` +
+			`"key":"/%[1]d","write_revision":%[1]d}` + "\n"
+		_, _ = fmt.Fprintf(w, finding, 2, "revision_offset")
+		for i := range 100 {
+			_, _ = fmt.Fprintf(w, finding, 10+i, "missing_key")
+		}
+		_ = http.NewResponseController(w).Flush()
+		<-r.Context().Done()
+	})
+	var output testutil.LogBuffer
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	exitCode := make(chan int, 1)
+	go func() {
+		exitCode <- command.Run(ctx, []string{"log", "--follow", "--admin=" + adminURL}, nil, &output, &output)
+	}()
+
+	output.WaitFor(t, "/10: ")
+	output.WaitFor(t, "later difference")
+	cancel()
+	assert.Equal(t, command.ExitOK, <-exitCode)
+	assert.NotContains(t, output.String(), "/109: ")
+}

@@ -2,6 +2,7 @@ package command
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -23,6 +24,9 @@ import (
 // reconnectDelay is how long "parallax log --follow" waits before it reconnects.
 const reconnectDelay = 500 * time.Millisecond
 
+// flushInterval is how long "parallax log --follow" collects events before it prints them as text.
+const flushInterval = 100 * time.Millisecond
+
 // beforeAnyStart is a sequence number that is lower than any real one, because an instance numbers
 // its events from its start time in Unix microseconds.
 //
@@ -42,6 +46,10 @@ host, or in this container. The log has one line for each key that differs. An
 instance keeps its last 16,384 lines in memory, so they do not survive a
 restart. Earlier lines are in the file that --divergence-log names, which is
 /var/log/parallax/divergence.ndjson for the systemd service.
+
+After a member has skipped a write, many later keys can differ as a consequence.
+The text output then leads with the keys that differed first, and only counts
+the others. With --verbose or -o json, every line is printed in the log's order.
 
 If the instance has a password or a certificate for etcd, only root and the
 instance's own user see the names of the keys.
@@ -68,6 +76,7 @@ Exit codes:
 	addresses := addAdminFlag(cmd, environ)
 	addOutputFlag(cmd, &p.format, "output format", "text", "json")
 	cmd.Flags().BoolVarP(&p.follow, "follow", "f", false, "keep printing new lines until interrupted")
+	cmd.Flags().BoolVarP(&p.verbose, "verbose", "v", false, "print every key instead of counting the later ones")
 	cmd.Flags().Int64Var(&p.after, "after", 0, "skip the lines up to this `SEQ`, which is the seq field of -o json")
 	cmd.Flags().Uint32Var(&p.tail, "tail", 0, "start with the last `N` lines instead of all")
 
@@ -88,6 +97,7 @@ type logPrinter struct {
 	urls           []endpoint.Endpoint
 	format         string
 	follow         bool
+	verbose        bool
 	tail           uint32
 	hasTail        bool // distinguishes --tail=0, which skips all old lines, from no --tail
 
@@ -95,6 +105,8 @@ type logPrinter struct {
 	hasConnected   bool  // at least one request has been accepted
 	isReconnecting bool  // the current outage has been reported on stderr
 	hasHiddenKey   bool  // a hidden key has been explained on stderr
+
+	digest divergencelog.Digest // holds the events that have yet to be printed as text
 }
 
 // run prints the log. With --follow, it reconnects after each interruption until ctx is canceled.
@@ -162,6 +174,20 @@ func (p *logPrinter) printResponse(ctx context.Context) error {
 	p.hasConnected = true
 	p.isReconnecting = false
 
+	lines := make(chan []byte)
+	var readErr error
+	go func() {
+		defer close(lines)
+		readErr = readLines(ctx, body, lines)
+	}()
+	if err := p.printLines(lines); err != nil {
+		return cli.ExitError{Code: cli.ExitInconclusive, Err: err}
+	}
+	return readErr
+}
+
+// readLines sends each line of body to lines, until body ends or ctx is canceled.
+func readLines(ctx context.Context, body io.Reader, lines chan<- []byte) error {
 	// Events contain no values and truncate long keys, so real lines are far below this limit. A
 	// longer line is treated like a broken connection.
 	const maxLineBytes = 1 << 20
@@ -174,13 +200,35 @@ func (p *logPrinter) printResponse(ctx context.Context) error {
 			// Discard a partial line. p.after has not advanced, so a retry fetches the line again.
 			return err
 		}
-		if err := p.printLine(line); err != nil {
-			return cli.ExitError{Code: cli.ExitInconclusive, Err: err}
+		select {
+		case lines <- bytes.Clone(line):
+		case <-ctx.Done():
+			return context.Cause(ctx)
 		}
 	}
 }
 
-// printLine prints one JSON line of the log in the selected format, and advances p.after.
+// printLines prints lines until the channel is closed.
+func (p *logPrinter) printLines(lines <-chan []byte) (err error) {
+	var tick <-chan time.Time // without --follow, the digest gets the whole log before anything is printed
+	if p.follow {
+		tick = time.Tick(flushInterval)
+	}
+	for err == nil {
+		select {
+		case now := <-tick:
+			err = p.printText(p.digest.Flush(now, false)...)
+		case line, ok := <-lines:
+			if !ok {
+				return p.printText(p.digest.Flush(time.Now(), true)...)
+			}
+			err = p.printLine(line)
+		}
+	}
+	return err
+}
+
+// printLine prints one JSON line of the log in the selected format, or adds it to the digest. It advances p.after.
 func (p *logPrinter) printLine(line []byte) error {
 	var event divergencelog.Event
 	// Any JSON object would decode, but only a real event has a sequence number.
@@ -193,14 +241,29 @@ func (p *logPrinter) printLine(line []byte) error {
 		escape.Fprintf(p.stderr, "%s\n", report.KeysHiddenMessage)
 	}
 
-	output := escape.JSON(line)
-	if p.format != "json" {
-		output = []byte(event.String() + "\n")
+	p.after = event.Seq
+	switch {
+	case p.format == "json":
+		return p.write(escape.JSON(line))
+	case p.verbose:
+		return p.printText(event)
 	}
-	if _, err := p.stdout.Write(output); err != nil {
+	p.digest.Add(event)
+	return nil
+}
+
+func (p *logPrinter) printText(events ...divergencelog.Event) error {
+	for _, event := range events {
+		if err := p.write([]byte(event.String() + "\n")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *logPrinter) write(line []byte) error {
+	if _, err := p.stdout.Write(line); err != nil {
 		return fmt.Errorf("failed to print the log: %w", err)
 	}
-
-	p.after = event.Seq
 	return nil
 }

@@ -70,6 +70,9 @@ type Event struct {
 	Summary string `json:"summary"`
 	// Groups divides the members that responded by what they store.
 	Groups []Group `json:"groups,omitempty"`
+	// WriteRevision estimates when the key began to differ, in a divergence event. It is the revision of
+	// the oldest known write to the key that only some members have.
+	WriteRevision int64 `json:"write_revision,omitempty"`
 
 	// withoutKeys is the event for readers who may not see key names. It is nil if the event names no key.
 	withoutKeys *Event
@@ -185,6 +188,7 @@ func (e *Event) setFinding(f *divergence.Finding, names status.Namer) {
 	e.Summary = names.Describe(f)
 	if f.Kind.IsSingleKey() {
 		e.Key, e.KeyTruncated = names.Key(f.Key, f.MaxCreateRevision())
+		e.WriteRevision = f.WriteRevision
 	} else {
 		e.Subject = names.Subject(f)
 	}

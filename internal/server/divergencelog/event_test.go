@@ -60,7 +60,8 @@ func TestEvent_Format(t *testing.T) {
 	const want = `{"time":"2026-12-27T08:07:55.120Z","seq":42,"event":"divergence","cluster":"prod",` +
 		`"incident":"770c91d2","kind":"missing_key","key":"/a","revision":461,"divergent":["m2"],` +
 		`"summary":"the key is missing on m2","groups":[{"members":["m1","m3"],"create_revision":3,` +
-		`"mod_revision":459,"version":3,"value_hash":"05d210d8"},{"members":["m2"],"absent":true}]}` + "\n"
+		`"mod_revision":459,"version":3,"value_hash":"05d210d8"},{"members":["m2"],"absent":true}],` +
+		`"write_revision":459}` + "\n"
 	if got := encode(t, divergencelog.FromIncident(missingKey("/a"), names)); got != want {
 		t.Errorf("got  %swant %s", got, want)
 	}
