@@ -19,6 +19,9 @@ type LostWritesResult struct {
 	IsListFinal bool `json:"final"`
 	// Keys lists every key that has a lost write. Confirmed losses come first.
 	Keys List[LostKey] `json:"keys"`
+	// NumSupersededWrites counts the old values and deletions that both sides have since overwritten, and that
+	// the kept members have evidently compacted rather than missed. They are saved, but do not count as lost.
+	NumSupersededWrites int64 `json:"superseded_writes,omitempty"`
 	// SavedValuesPath is the file to which --save-values has written the lost
 	// writes.
 	SavedValuesPath string `json:"values_file,omitempty"`

@@ -37,10 +37,11 @@ After a restore, pass the file that you restored as --snapshot.
 Run this command right after the member stops. When the kept members compact
 their history, which Kubernetes does every five minutes, writes that they have
 since overwritten can only be listed as unconfirmed. The snapshot that the
-repair saved narrows that list. Values that the replaced member itself has
-overwritten and compacted cannot be listed. If etcd was killed, its last writes
-may be only in its write-ahead log; the command detects that, but does not list
-them.
+repair saved narrows that list. An old value that both sides have evidently had
+and overwritten is saved, but not listed. Values that the replaced member itself
+has overwritten and compacted cannot be listed. If etcd was killed, its last
+writes may be only in its write-ahead log; the command detects that, but does
+not list them.
 
 The kept member is read through a snapshot, which requires the root role if
 authentication is enabled. With --save-values, that snapshot is stored in

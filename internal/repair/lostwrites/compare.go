@@ -28,6 +28,12 @@ type lostWrite struct {
 	// If the key was deleted at revisions 10 and 20 and only one deletion has a match, the
 	// reference may lack either, so this field is 10 even if record is the deletion at 20.
 	earliestPossibleLossRevision int64
+	// isInKeptVersion is true if a later write to the key has the same content and version on both sides, so
+	// that both sides have counted a write in this place.
+	isInKeptVersion bool
+	// isSuperseded is true if the write is saved, but not reported as a loss. See
+	// [historyComparer.markSuperseded].
+	isSuperseded bool
 }
 
 // A keptMembersHistory holds the writes that the kept members are known to have applied.
@@ -78,6 +84,9 @@ func (r keptMembersHistory) compactedRanges() []*compactedRevisionRange {
 // write on one side also precedes it on the other, whatever the offset between their revisions.
 type commonWrite struct{ replacedMemberRevision, keptMemberRevision int64 }
 
+// offset returns the number of revisions by which the replaced member was behind at w.
+func (w commonWrite) offset() int64 { return w.keptMemberRevision - w.replacedMemberRevision }
+
 // A compactedRevisionRange is a range of revisions that the kept members have
 // compacted. If a write of the replaced member may fall in such a range, its
 // absence from the kept members does not prove that it is lost.
@@ -121,6 +130,8 @@ type historyComparer struct {
 	// possibleRepeats holds the losses that mayRepeatOldValue has found. They are kept apart from
 	// lostWrites so that the second pass does not confirm them.
 	possibleRepeats []lostWrite
+	// commonWrites holds the common writes of all keys, and the writes that created those keys.
+	commonWrites []commonWrite
 	// lastCommonWrite is the common write with the highest revision on the replaced member so far.
 	lastCommonWrite commonWrite
 	// creationCutoff is a revision of the kept members. A key that was created after the cutoff is
@@ -149,6 +160,7 @@ func compareHistories(replaced *database.DB, ref keptMembersHistory) []lostWrite
 		}
 	}
 
+	c.markSuperseded()
 	c.lostWrites = append(c.lostWrites, c.possibleRepeats...)
 	if replaced.CompactRevision > 0 {
 		c.findLostDeletionCandidates()
@@ -178,6 +190,8 @@ func (c *historyComparer) compareKey(key string, replacedMemberWrites database.H
 	// firstRevisions maps each content hash to the replaced member's first
 	// revision with that content since the last [commonWrite] to the key.
 	firstRevisions := map[uint64]int64{}
+	// The key's losses since that common write start at this index.
+	firstLoss := len(c.lostWrites)
 
 	for i, match := range alignWrites(replacedMemberWrites, keptMemberWrites) {
 		w := replacedMemberWrites[i]
@@ -206,6 +220,11 @@ func (c *historyComparer) compareKey(key string, replacedMemberWrites database.H
 			if len(retained) > 0 && revision >= retained[0].Revision {
 				completeAfter = min(completeAfter, revision)
 			}
+			if kept := keptMemberWrites[match]; kept.Version == w.Version {
+				c.commonWrites = append(c.commonWrites, commonWrite{w.CreateRevision, kept.CreateRevision})
+				markInKeptVersion(c.lostWrites[firstLoss:], w, keptMemberWrites[:match+1])
+			}
+			firstLoss = len(c.lostWrites)
 
 		case content == currentContent:
 			// The reference ended up with this content anyway, for example because the client
@@ -264,6 +283,7 @@ func classifyLoss(lost, lastOnReplaced *database.Record, keptContentHash uint64)
 // addCommonWrite records w as an anchor between the two sides' revisions. It narrows down where the
 // compacted ranges lie, and which keys are old enough to have a compacted tombstone.
 func (c *historyComparer) addCommonWrite(w commonWrite) {
+	c.commonWrites = append(c.commonWrites, w)
 	for _, gap := range c.compactedRanges {
 		gap.updateNearestCommonRevisions(w)
 	}
@@ -286,8 +306,7 @@ func (c *historyComparer) findLostDeletionCandidates() {
 		// There is no common write at or after the compaction revision, so translate that revision
 		// with the offset at the last common write. Ignoring a negative offset errs toward listing
 		// more keys. Subtract 1 because a key is created before the revision that deletes it.
-		offset := c.lastCommonWrite.keptMemberRevision - c.lastCommonWrite.replacedMemberRevision
-		c.creationCutoff = c.replacedHistory.CompactRevision + max(offset, 0) - 1
+		c.creationCutoff = c.replacedHistory.CompactRevision + max(c.lastCommonWrite.offset(), 0) - 1
 	}
 
 	for _, kept := range c.keptHistory.reference.Records.Live() {

@@ -11,7 +11,8 @@
 // A write is one record in a member's database: a value or a deletion. Its content is its value and
 // lease. A write is lost if the replaced member applied it and the reference did not. A loss is
 // unconfirmed if a compaction has removed the history that would prove it, or if the write may be
-// the expiry of a lease.
+// the expiry of a lease. An unconfirmed write is superseded if both sides have overwritten it, and
+// the remaining records show that the kept members have applied it too. It is saved, but not listed.
 //
 // # Method
 //
@@ -40,7 +41,8 @@
 //  2. Check its write-ahead log (WAL) for writes that never reached the database (wal.go).
 //  3. Download a snapshot of the reference, and check that the earlier snapshot belongs to the same
 //     history (history.go).
-//  4. Align the writes to each key (align.go), and decide which losses are confirmed (compare.go).
+//  4. Align the writes to each key (align.go), and decide which losses are confirmed (compare.go)
+//     or superseded (superseded.go).
 //     If the cluster was restored from the earlier snapshot, compare with that file (restore.go).
 //  5. If the values are to be saved, read both databases again to get them (values.go).
 //  6. Print the report (output.go).

@@ -467,7 +467,7 @@ func TestRun_ExplainsKeysThatMayOnlyBeOutdated(t *testing.T) {
 	t.Parallel()
 	for script, want := range map[string]bool{
 		"a=1 b=1 K:a=2 K:b= K:c=1 K:compact":              true,
-		"a=1 a=2 b=1 K:b=2 K:compact":                     true,
+		"b=1 b=2 a=1 K:a=2 K:compact":                     true,
 		"a=leased1 a= K:a=leased2 K:b=1 K:compact":        true,
 		"R:z=1 K:a=0 a=1 b=1 compact":                     false, // no compaction was missed
 		"R:z=1 K:a=0 a=1 b=1 K:compact":                   false, // the compaction cannot have removed z

@@ -33,7 +33,7 @@ type modelRecord struct {
 
 func (r modelRecord) stored() *database.Record {
 	return &database.Record{
-		Key:      string(r.Key),
+		Key: string(r.Key), CreateRevision: r.CreateRevision,
 		Position: database.Position{Revision: r.ModRevision, IsTombstone: r.IsTombstone},
 		Content:  database.Content{ValueHash: maphash.Bytes(hashSeed, r.Value), Version: r.Version},
 	}

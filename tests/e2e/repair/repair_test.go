@@ -45,6 +45,16 @@ var failures = []testCase{
 	{name: "authentication, revision gap", hasAuth: true, discardsWrites: true,
 		run: func(e *environment) { repairRevisionGap(e, e.m3) }},
 	{name: "etcd issue 18667 and a retry", discardsWrites: true, run: retryAfterIssue18667},
+	{name: "etcd issue 18667 and a compaction", version: binary.Etcd36, run: func(e *environment) {
+		e.put(e.Key("twice"), operator.Private+"-1")
+		e.put(e.Key("twice"), operator.Private+"-2")
+		require.NoError(e.T, fault.ReproduceIssue18667(e.Context(), e.m3.Client(), e.Key(0), e.Key("skipped"), "v"))
+		resp, err := e.m1.Client().Get(e.Context(), e.Key("skipped"))
+		require.NoError(e.T, err)
+		_, err = e.m1.Client().Compact(e.Context(), resp.Header.Revision, clientv3.WithCompactPhysical())
+		require.NoError(e.T, err)
+		e.command("remove", e.m3).Complete("Not counted: ", "NO LOST WRITES")
+	}},
 	{name: "only the divergent member applies a failed write", run: listFailedWrite},
 	{name: "operator follows the hint for lost keys", discardsWrites: true, run: func(e *environment) {
 		e.EditDB(e.m3, func(db string) error { return fault.AddPhantomKey(db, e.Key("sole"), operator.WrongValue) })
