@@ -389,3 +389,34 @@ func TestBatch_HandlesThousandsOfDifferingKeys(t *testing.T) {
 		}
 	}, withoutScan)
 }
+
+func TestBatch_FillsLongerOnlyWhileResponsesAreProtected(t *testing.T) {
+	const short = batchWindow + 50*time.Millisecond
+	count := &pb.RangeRequest{Key: []byte(otherKey), CountOnly: true}
+	failing := &pb.TxnRequest{Success: []*pb.RequestOp{
+		{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(otherKey), Lease: 404}}},
+	}}
+	for name, tt := range map[string]struct {
+		then   func(*client, *Member)
+		within time.Duration
+	}{
+		"all protected":        {func(*client, *Member) {}, time.Second},
+		"unprotected response": {func(c *client, m *Member) { c.sendRange(m, count) }, short},
+		"failed write": {func(c *client, m *Member) {
+			require.Error(t, c.invoke(m, pb.KV_Txn_FullMethodName, failing, &pb.TxnResponse{}))
+		}, short + 300*time.Millisecond},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulateAfterScan(t, 3, func(h *harness, members []*Member) {
+				c := h.newClient(0)
+				c.put("k", "v")
+				time.Sleep(2 * short)
+				require.Zero(t, h.countVerifiedWrites())
+
+				tt.then(c, members[0])
+				time.Sleep(tt.within)
+				require.Equal(t, 1, h.countVerifiedWrites())
+			})
+		})
+	}
+}

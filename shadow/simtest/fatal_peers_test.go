@@ -192,6 +192,7 @@ func withIntactKeys(h *harness) { h.putKeysDirectly("/intact/", numIntactKeys, i
 func (c *client) readIntactKeys(m *Member) {
 	for i := range numIntactKeys {
 		c.sendRange(m, getRequest(fmt.Sprint("/intact/", i)))
+		c.h.detector.Sampler().Hurry() // as after an unprotected response, which keeps the batches short
 		time.Sleep(10 * time.Millisecond)
 	}
 }
