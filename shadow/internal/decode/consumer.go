@@ -6,7 +6,7 @@
 // a watch response is decoded in parts as it arrives, so that at most one record is buffered (call.go),
 // and no value is copied (records.go).
 // The header of a response is always read (header.go), and its records only if a consumer wants them.
-// The calls of the JSON gateway yield the same messages (json.go, jsonrequest.go).
+// The calls of the JSON gateway yield the same messages (json.go, jsonrequest.go, jsonresponse.go).
 //
 // The package does no I/O. It runs on the goroutines that relay client traffic.
 package decode

@@ -5,15 +5,14 @@ package decode
 
 import (
 	"bytes"
-	"encoding/json"
 	"slices"
 	"strings"
 
+	"github.com/go-json-experiment/json"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/etcd-parallax/parallax/cluster/quorum"
 	"github.com/etcd-parallax/parallax/pkg/inspect"
 )
 
@@ -49,18 +48,17 @@ type jsonCall struct {
 // RequestData implements [inspect.Inspector].
 func (c *jsonCall) RequestData(data []byte, _ int, _ bool) {
 	for len(data) > 0 && c.wantsRequest {
-		var part []byte
-		var end boundary
-		part, data, end = c.requests.cut(data)
+		var p piece
+		p, data = c.requests.cut(data)
 
 		m := &c.request
 		if c.requests.isMalformed || c.requests.numObjects > maxTxnParts {
 			c.lose(m, Unreadable)
 		} else if m.loss == NoLoss {
-			c.buffer(m, append(m.buffered, part...))
+			c.buffer(m, append(m.buffered, p.data...))
 		}
 
-		if text := m.buffered; end == endOfMessage || c.requests.isMalformed {
+		if text := m.buffered; p.isLast || c.requests.isMalformed {
 			c.endRequest(c.requests.size, func(request proto.Message) (int, bool) {
 				return c.requests.numObjects, unmarshalJSONRequest(text, request)
 			})
@@ -73,45 +71,55 @@ func (c *jsonCall) RequestData(data []byte, _ int, _ bool) {
 func (c *jsonCall) ResponseData(data []byte, _ int, _ bool) {
 	c.isAfterLineBreak = bytes.HasSuffix(data, []byte("\n"))
 	for len(data) > 0 {
-		var part []byte
-		var end boundary
-		if part, data, end = c.responses.cut(data); len(part) == 0 {
+		var p piece
+		if p, data = c.responses.cut(data); len(p.data) == 0 {
 			continue
 		}
 
-		c.start = append(c.start, part[:min(len(part), jsonPrefixLen-len(c.start))]...)
-		if m := &c.response; c.wantsRecords(c.responses.size) {
-			c.buffer(m, append(m.buffered, part...))
+		c.start = append(c.start, p.data[:min(len(p.data), jsonPrefixLen-len(c.start))]...)
+		if c.wantsRecords(c.responses.size) {
+			c.decodePiece(p)
 		}
-		switch end {
-		case endOfRecord:
-			c.decodeBuffered(c.method.jsonRecords.closing)
-		case endOfMessage:
-			c.decodeBuffered("")
+		if p.isLast {
 			c.endJSONResponse()
 		}
 	}
 }
 
-// decodeBuffered decodes the buffered part of the response, which closing completes to a message. For
-// example, `{"kvs":[A,B],"count":"2"}` is decoded as `{"kvs":[A]}`, `{"kvs":[B]}` and `{"kvs":[],"count":"2"}`.
-func (c *jsonCall) decodeBuffered(closing string) {
+// decodePiece decodes the records that p completes, and buffers the rest. For example, if a chunk ends within B,
+// `{"kvs":[A,B],"count":"2"}` is decoded as `{"kvs":[A]}` and `{"kvs":[B],"count":"2"}`.
+func (c *jsonCall) decodePiece(p piece) {
 	m := &c.response
-	if len(m.buffered) == 0 {
+	switch {
+	case p.isLast:
+		c.decodeBufferedAnd(p.data, "")
 		return
+	case p.recordsEnd > 0:
+		c.decodeBufferedAnd(p.data[:p.recordsEnd], c.method.jsonRecords.closing)
 	}
+	if m.loss == NoLoss {
+		c.buffer(m, append(m.buffered, p.data[p.recordsEnd:]...))
+	}
+}
 
+// decodeBufferedAnd decodes the buffered part of the response and data, which closing completes to a message.
+func (c *jsonCall) decodeBufferedAnd(data []byte, closing string) {
+	m := &c.response
 	var opening string
 	if m.isAfterRecord {
 		opening = c.method.jsonRecords.opening
 	} else if _, hasHeader := jsonHeader(c.start); !hasHeader {
 		return // an error, whose details are an array too
 	}
-	text := slices.Concat([]byte(opening), bytes.TrimLeft(m.buffered, ","+jsonSpace), []byte(closing))
+
+	text := slices.Concat([]byte(opening), m.buffered, data, []byte(closing))
+	if rest := bytes.TrimLeft(text[len(opening):], jsonSpace); rest[0] == ',' {
+		rest[0] = ' ' // it follows a record that has been decoded
+	}
 	m.isAfterRecord = true
 	c.buffer(m, nil)
 
-	if part := c.method.newResponse(); c.unmarshalResponse(text, part) == nil {
+	if part := c.method.newResponse(); unmarshalJSONResponse(text, part) == nil {
 		c.emit(part)
 	} else {
 		c.lose(m, Unreadable)
@@ -125,7 +133,9 @@ func (c *jsonCall) endJSONResponse() {
 	if !hasHeader {
 		// This is an error, which in gRPC would be no response either. If its code comes after a long
 		// message, it stays unknown.
-		var failure struct{ Code int }
+		var failure struct {
+			Code int `json:"code"`
+		}
 		_ = json.Unmarshal(start, &failure)
 		c.errorCode, c.response = failure.Code, message{}
 		c.charge()
@@ -134,38 +144,6 @@ func (c *jsonCall) endJSONResponse() {
 
 	c.revision = max(c.revision, header.Revision)
 	c.endResponse(header)
-}
-
-func (c *jsonCall) unmarshalResponse(text []byte, response proto.Message) error {
-	if c.method.hasManyRequests {
-		// The gateway wraps each response of a watch.
-		var envelope struct{ Result json.RawMessage }
-		if err := json.Unmarshal(text, &envelope); err != nil {
-			return err
-		}
-		text = envelope.Result
-	}
-	return jsonOptions.Unmarshal(text, response)
-}
-
-// jsonHeader returns the header at the start of a response, which may be inside the envelope of a stream.
-func jsonHeader(start []byte) (_ Header, ok bool) {
-	decoder := json.NewDecoder(bytes.NewReader(start))
-	for {
-		switch token, _ := decoder.Token(); token {
-		case json.Delim('{'), "result":
-		case "header":
-			var h struct {
-				ClusterID uint64 `json:"cluster_id,string"`
-				MemberID  uint64 `json:"member_id,string"`
-				Revision  int64  `json:"revision,string"`
-			}
-			err := decoder.Decode(&h)
-			return Header{h.ClusterID, quorum.MemberID(h.MemberID), h.Revision}, err == nil
-		default:
-			return Header{}, false
-		}
-	}
 }
 
 // Position implements [inspect.JSONStream]. Some clients read a stream line by line, and the line break

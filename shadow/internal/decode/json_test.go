@@ -165,6 +165,22 @@ func TestJSONCall_ResponseEndsAtClosingBrace(t *testing.T) {
 	assert.Equal(t, []int{len(message) + 1, 2*len(message) + 2}, boundaries)
 }
 
+func TestSplitter_FollowsEscapesAcrossChunks(t *testing.T) {
+	for _, text := range []string{`\\`, `\"}`, `\\\"}`, `a\\\\`, `\n\"\\\"}{`} {
+		message := `{"a":"` + text + `","b":{}}`
+		for size := 1; size <= len(message); size++ {
+			var s splitter
+			var ends []int
+			for chunk := range slices.Chunk([]byte(message), size) {
+				if p, _ := s.cut(chunk); p.isLast {
+					ends = append(ends, s.size)
+				}
+			}
+			require.Equal(t, []int{len(message)}, ends, "%s in chunks of %d", message, size)
+		}
+	}
+}
+
 func TestJSONCall_ReadsLargestHeaderOfUnwantedResponse(t *testing.T) {
 	r := &recorder{ignoresRecords: true}
 	feedJSON(startJSON(watchMethod, r).ResponseData, `{"result": {"header": {"cluster_id": "18446744073709551615", `+
@@ -201,7 +217,7 @@ func TestJSONCall_ErrorIsNoResponse(t *testing.T) {
 }
 
 func TestJSONCall_KeepsHeaderOfLostResponse(t *testing.T) {
-	for want, value := range map[Loss]string{OverLimit: strings.Repeat("A", maxConnBytes), Unreadable: "!"} {
+	for want, value := range map[Loss]string{OverLimit: strings.Repeat("A", 2*maxConnBytes), Unreadable: "!"} {
 		r, conn := &recorder{}, new(Budget).NewConn()
 		call := conn.Start(inspect.Call{Method: rangeMethod, IsJSON: true}, r)
 		feedJSON(func(data []byte, size int, isLast bool) {
@@ -236,8 +252,8 @@ func TestJSONCall_BuffersOneRecordOfLongResponse(t *testing.T) {
 	}
 }
 
-// Whatever the bodies are, the chunks do not matter, the call is charged for what it buffers, and it returns
-// all of that at its end.
+// Whatever the bodies are, the chunks change no request and no header, the call is charged for what it buffers, and
+// it returns all of that at its end.
 func FuzzJSONCall(f *testing.F) {
 	names := []string{rangeMethod, putMethod, deleteMethod, txnMethod, watchMethod, leaseMethod}
 	for _, example := range exampleCalls(records(3)) {
@@ -266,7 +282,8 @@ func FuzzJSONCall(f *testing.F) {
 				summary = append(summary, got.Loss, marshal(got.Message))
 			}
 			for _, got := range r.responses {
-				summary = append(summary, got.Response, marshal(got.merged))
+				// How much of a malformed response is decoded does depend on the chunks.
+				summary = append(summary, got.Header)
 			}
 			return append(summary, r.ends)
 		}

@@ -20,55 +20,67 @@ type splitter struct {
 	isMalformed bool
 }
 
-// A boundary says what ends with the last byte of a part.
-type boundary uint8
+// A piece is the part of one message that is in one chunk.
+type piece struct {
+	data []byte
+	// recordsEnd is the end of the last record that ends in data, or zero.
+	recordsEnd int
+	isLast     bool
+}
 
-const (
-	noBoundary boundary = iota
-	endOfRecord
-	endOfMessage
-)
-
-// cut returns the next part of the current message, and the rest of data. part is empty if data has no
+// cut returns the next piece of the current message, and the rest of data. The piece is empty if data has no
 // more messages.
-func (s *splitter) cut(data []byte) (part, rest []byte, end boundary) {
+func (s *splitter) cut(data []byte) (p piece, rest []byte) {
 	if s.depth == 0 {
 		data = bytes.TrimLeft(data, jsonSpace)
 		if s.isMalformed = s.isMalformed || (len(data) > 0 && data[0] != '{'); s.isMalformed || len(data) == 0 {
-			return nil, nil, noBoundary
+			return piece{}, nil
 		}
 		s.size, s.numObjects, s.isInRecords = 0, 0, false
 	}
 
 	n := 0
-	for ; n < len(data) && end == noBoundary; n++ {
-		switch c := data[n]; {
-		case s.isEscaped:
-			s.isEscaped = false
+	for n < len(data) && !p.isLast {
+		if s.isInString {
+			n += s.skipString(data[n:])
+			continue
+		}
+
+		c := data[n]
+		switch n++; {
 		case c == '"':
-			s.isInString = !s.isInString
-		case s.isInString:
-			s.isEscaped = c == '\\'
+			s.isInString = true
 		case c == '{':
 			s.depth++
 			s.numObjects++
 		case c == '}':
-			end = s.closeObject()
+			s.depth--
+			if p.isLast = s.depth == 0; s.isInRecords && s.depth == s.recordDepth {
+				p.recordsEnd = n
+			}
 		case (c == '[' || c == ']') && s.depth == s.recordDepth:
 			s.isInRecords = c == '['
 		}
 	}
 	s.size += n
-	return data[:n], data[n:], end
+	p.data = data[:n]
+	return p, data[n:]
 }
 
-func (s *splitter) closeObject() boundary {
-	s.depth--
-	switch {
-	case s.depth == 0:
-		return endOfMessage
-	case s.isInRecords && s.depth == s.recordDepth:
-		return endOfRecord
+// skipString consumes data up to its first quote, and returns the number of those bytes. Values are most of a
+// message, so it does not look at each byte.
+func (s *splitter) skipString(data []byte) int {
+	text, _, hasQuote := bytes.Cut(data, []byte{'"'})
+
+	// Each backslash escapes the next byte, so only the run of them at the end matters.
+	numBackslashes := len(text) - len(bytes.TrimRight(text, `\`))
+	if numBackslashes == len(text) && s.isEscaped {
+		numBackslashes++
 	}
-	return noBoundary
+	if s.isEscaped = numBackslashes%2 == 1; !hasQuote {
+		return len(text)
+	}
+
+	s.isInString, s.isEscaped = s.isEscaped, false
+	return len(text) + 1
 }
