@@ -10,6 +10,8 @@ import (
 	"net/http"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"github.com/etcd-parallax/parallax/tests/framework/process"
 )
 
@@ -30,6 +32,7 @@ var gatewayCalls = []gatewayCall{
 	{"txn", (*gatewayClient).update},
 	{"get", (*gatewayClient).get},
 	{"list", (*gatewayClient).list},
+	{"list over gRPC", (*gatewayClient).listOverGRPC},
 }
 
 // newGatewaySection returns the section that measures the cost of calls to the JSON gateway.
@@ -58,7 +61,11 @@ func (t *trial) measureGateway(ctx context.Context) (figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	client := &gatewayClient{url: r.urls[0], http: &http.Client{Transport: &http.Transport{}}}
+	grpcClients, err := t.connectTo(ctx, r, 1)
+	if err != nil {
+		return nil, err
+	}
+	client := &gatewayClient{url: r.urls[0], http: &http.Client{Transport: &http.Transport{}}, grpc: grpcClients[0]}
 	defer client.http.CloseIdleConnections()
 
 	warmUp := t.warmUpTime(r) / time.Duration(len(gatewayCalls))
@@ -97,7 +104,8 @@ func (t *trial) measureGateway(ctx context.Context) (figures, error) {
 type gatewayClient struct {
 	url      string
 	http     *http.Client
-	revision int64 // of the client's last write, all of which go to gatewayKey
+	grpc     *clientv3.Client // for comparison
+	revision int64            // of the client's last write, all of which go to gatewayKey
 }
 
 const gatewayKey = "/bench/gateway"
@@ -143,6 +151,11 @@ func (c *gatewayClient) get(ctx context.Context) error {
 
 func (c *gatewayClient) list(ctx context.Context) error {
 	return c.read(ctx, object{"key": []byte(polledKeys.Key(0)), "range_end": []byte(polledKeys.Key(pollListKeys))})
+}
+
+func (c *gatewayClient) listOverGRPC(ctx context.Context) error {
+	_, err := c.grpc.Do(ctx, polledKeys.ListOp(0, pollListKeys))
+	return err
 }
 
 func (c *gatewayClient) write(ctx context.Context, method string, request object) (succeeded bool, _ error) {

@@ -82,7 +82,7 @@ func (t *trial) readIdleCounters(ctx context.Context, instances []*parallax.Proc
 	// etcd's call counter includes the scan's requests, which have their own column.
 	totals := figures{sentKiB: sent / (1 << 10), scanPages: pages, idleCalls: -pages}
 	for _, m := range t.cluster.Members {
-		samples, err := scrape(ctx, m.ClientURL)
+		samples, err := scrape(ctx, m.ClientURL, nil)
 		if err != nil {
 			return nil, err
 		}

@@ -110,7 +110,7 @@ func (t *trial) measureMemberLoad(
 // requests they have received from scans.
 func (t *trial) readTraffic(ctx context.Context, instances []*parallax.Process) (sent, pages float64, err error) {
 	for _, m := range t.cluster.Members {
-		samples, err := scrape(ctx, m.ClientURL)
+		samples, err := scrape(ctx, m.ClientURL, t.cluster.ClientTLS())
 		if err != nil {
 			return 0, 0, err
 		}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
+	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
 const podPrefix = "/registry/pods/"
@@ -27,6 +28,7 @@ const (
 
 	listTime      = "time"     // in ms
 	verifiedShare = "verified" // in percent of the bytes
+	peersSent     = "sent"     // in MB
 )
 
 // A listFunc reads all keys under podPrefix, and returns the size in bytes of each response.
@@ -60,8 +62,10 @@ func newListSection(name string, megabytes int, roundTrip time.Duration, putsPer
 			columns: []column{
 				{figure: pagesPhase + listTime, title: "pages, ms"},
 				{figure: pagesPhase + verifiedShare, title: "bytes verified, %", summarize: formatRange},
+				{figure: pagesPhase + peersSent, title: "sent by the peers, MB", summarize: formatMean},
 				{figure: streamPhase + listTime, title: "stream, ms"},
 				{figure: streamPhase + verifiedShare, title: "bytes verified, %", summarize: formatRange},
+				{figure: streamPhase + peersSent, title: "sent by the peers, MB", summarize: formatMean},
 				memoryColumn,
 			},
 		},
@@ -95,11 +99,14 @@ func (t *trial) addList(ctx context.Context, result figures, phase string, list 
 	part := &trial{bench: t.bench, row: t.row, cluster: t.cluster}
 	usage, err := part.measureThroughProxy(ctx, 1, func(clients load.Clients, _ figures) error {
 		before, beforeErr := part.countProtected(ctx)
+		sentBefore, sentBeforeErr := t.countSentByPeers(ctx)
 		start := time.Now()
 		sizes, listErr := list(ctx, clients[0])
 		result[phase+listTime] = milliseconds(time.Since(start))
 		after, afterErr := part.countProtected(ctx)
-		if err := errors.Join(beforeErr, listErr, afterErr); err != nil {
+		sentAfter, sentAfterErr := t.countSentByPeers(ctx)
+		result[phase+peersSent] = (sentAfter - sentBefore) / 1e6
+		if err := errors.Join(beforeErr, listErr, afterErr, sentBeforeErr, sentAfterErr); err != nil {
 			return err
 		}
 		if part.waitsForMajority() {
@@ -118,6 +125,18 @@ func (t *trial) countProtected(ctx context.Context) (int, error) {
 	}
 	status, err := t.majorityProxy.Majority(ctx)
 	return int(status.Protected), err
+}
+
+// countSentByPeers returns how many bytes all members but the first have sent to their clients.
+func (t *trial) countSentByPeers(ctx context.Context) (sent float64, _ error) {
+	for _, m := range t.cluster.Members[1:] {
+		samples, err := scrape(ctx, m.ClientURL, t.cluster.ClientTLS())
+		if err != nil {
+			return 0, err
+		}
+		sent += parallax.Sum(samples, "etcd_network_client_grpc_sent_bytes_total")
+	}
+	return sent, nil
 }
 
 // percentInSmallest returns the share of all bytes that is in the n smallest responses.

@@ -21,7 +21,7 @@ import (
 var (
 	// fiftyMB is listed in pages of listPageKeys keys, which is client-go's default page size.
 	fiftyMB = load.KeySet{Prefix: podPrefix, Count: 5000, ValueSize: 10_000}
-	podKeys = load.KeySet{Prefix: podPrefix, Count: 1000, ValueSize: 8000}
+	podKeys = load.KeySet{Prefix: podPrefix, Count: 2000, ValueSize: 8000}
 )
 
 const (
@@ -30,7 +30,7 @@ const (
 	listTimeout     = 5 * time.Second
 	podOpsPerSecond = 300
 
-	readSetup = " Parallax uses mutual TLS on both sides, and does not scan."
+	readSetup = " Parallax uses mutual TLS on both sides, and is between two scans."
 )
 
 // These are the figures and phases of the sections.
@@ -67,6 +67,20 @@ func newReadSections() []*section {
 			},
 		},
 	}, {
+		name: "first-reads-30ms",
+		description: "Median latencies of one client's serializable reads of keys of 1 KiB that it has not read " +
+			"before. The peers are 30 ms away." + readSetup,
+		proxies:  []proxyConfig{noWaitRow, parallaxRow},
+		baseline: noWaitName,
+		trials: &trialPlan{
+			parallaxRuns: 3, usesTLS: true, remoteRoundTrip: 30 * time.Millisecond, sharedKeys: polledKeys,
+			measure: (*trial).measureFirstReads,
+			columns: []column{
+				{figure: getLatency, title: "get, µs"}, {figure: smallListLatency, title: "10 keys, ms"},
+				unprotectedColumn,
+			},
+		},
+	}, {
 		name: "reads-overload",
 		description: fmt.Sprintf("For 6 s, %d workers list 10 MB without pauses, with a limit of %v. Their four "+
 			"connections also carry 50 gets and 50 puts per second, with a limit of 2s. The figures are totals of "+
@@ -91,7 +105,7 @@ func newReadSections() []*section {
 		trials: &trialPlan{
 			parallaxRuns: 3, otherRuns: 3, usesTLS: true, sharedKeys: podKeys, measure: (*trial).measureThreeInstances,
 			columns: []column{
-				{figure: getPhase + membersCPU, title: "gets of unchanged keys: members' CPU"},
+				{figure: getPhase + membersCPU, title: "first gets of keys: members' CPU"},
 				{figure: getPhase + proxyCPU, title: "proxies' CPU"},
 				{figure: putPhase + membersCPU, title: "puts: members' CPU"},
 				{figure: putPhase + proxyCPU, title: "proxies' CPU"},
@@ -102,7 +116,11 @@ func newReadSections() []*section {
 
 // startLocalProxy starts an instance with TLS that relays only to m.
 func (t *trial) startLocalProxy(ctx context.Context, m *cluster.Member) (*parallax.Process, error) {
-	r, err := t.startProxies(ctx, []string{m.ClientURL}, 1, disableScanFlag)
+	scanFlag := disableScanFlag
+	if t.waitsForMajority() {
+		scanFlag = "--scan-max-bytes-per-second=1GiB" // only shortens the wait for the checksums
+	}
+	r, err := t.startProxies(ctx, []string{m.ClientURL}, 1, scanFlag)
 	if err != nil {
 		return nil, err
 	}
@@ -173,6 +191,22 @@ func (t *trial) measureReads(ctx context.Context) (figures, error) {
 		}},
 		timedRead{pagedListTime, time.Millisecond, 3, listInPages(listPageKeys)},
 		timedRead{wholeListTime, time.Millisecond, 3, listInPages(0)})
+}
+
+func (t *trial) measureFirstReads(ctx context.Context) (figures, error) {
+	const numGets, numLists, keysPerList = 11, 5, 10
+	next := 0
+	return t.timeReads(ctx,
+		timedRead{getLatency, time.Microsecond, numGets, func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.Get(ctx, polledKeys.Key(next), clientv3.WithSerializable())
+			next++
+			return err
+		}},
+		timedRead{smallListLatency, time.Millisecond, numLists, func(ctx context.Context, c *clientv3.Client) error {
+			_, err := c.Do(ctx, polledKeys.ListOp(next, keysPerList, clientv3.WithSerializable()))
+			next += keysPerList
+			return err
+		}})
 }
 
 func (t *trial) timeReads(ctx context.Context, reads ...timedRead) (figures, error) {
@@ -251,8 +285,8 @@ func (t *trial) measureThreeInstances(ctx context.Context) (figures, error) {
 	wait.Sleep(ctx, unlessQuick(t.bench, 1200*time.Millisecond, 0))
 
 	result := make(figures)
-	getErr := t.addCPUAtRate(ctx, result, getPhase, pids, clients.Send(func(int) clientv3.Op {
-		return clientv3.OpGet(podKeys.RandomKey())
+	getErr := t.addCPUAtRate(ctx, result, getPhase, pids, clients.Send(func(n int) clientv3.Op {
+		return clientv3.OpGet(podKeys.Key(n % podKeys.Count))
 	}))
 	putErr := t.addCPUAtRate(ctx, result, putPhase, pids, clients.Send(func(n int) clientv3.Op {
 		return clientv3.OpPut(podKeys.RandomKey(), podKeys.Value(n))
@@ -264,7 +298,7 @@ func (t *trial) measureThreeInstances(ctx context.Context) (figures, error) {
 // of the proxies in pids, in ms per second.
 func (t *trial) addCPUAtRate(ctx context.Context, result figures, phase string, pids []int, op load.Operation) error {
 	return t.addCPU(result, phase, pids, func() error {
-		requests := startAtRate(ctx, podOpsPerSecond, unlessQuick(t.bench, 2*time.Second, 20*time.Millisecond), op)
+		requests := startAtRate(ctx, podOpsPerSecond, unlessQuick(t.bench, 6*time.Second, 20*time.Millisecond), op)
 		requests.Wait()
 		return requests.Err()
 	})

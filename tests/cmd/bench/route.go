@@ -258,7 +258,7 @@ func (t *trial) startProfile(ctx context.Context, duration time.Duration) (wait 
 		group.Go(func() error {
 			url := fmt.Sprintf("%s/debug/pprof/profile?seconds=%.0f",
 				t.majorityProxy.AdminURL, math.Ceil(duration.Seconds()))
-			profile, err := httpGetWithin(ctx, url, duration+load.RequestTimeout)
+			profile, err := httpGetWithin(ctx, url, duration+load.RequestTimeout, nil)
 			if err != nil {
 				return err
 			}
