@@ -225,6 +225,22 @@ func TestReadBack_AsksPeersThatHaveMissedProbe(t *testing.T) {
 	})
 }
 
+func TestReadBack_AsksSlowPeerBeforeHungPeer(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.stopWatches()
+		f.m2.SetPaused(true)
+		defer f.m2.SetPaused(false)
+		for f.cfg.Members.View().Member(f.m2.ID).Liveness() >= cluster.Connected {
+			time.Sleep(time.Millisecond)
+		}
+		f.m3.SetLatency(hedgeDelay * 3 / 2)
+		f.wantExchange(putKey("a"), protected)
+
+		f.m3.SetLatency(10 * time.Millisecond)
+		assert.Less(f.t, f.timeExchange(putKey("a"), protected), hedgeDelay)
+	})
+}
+
 func TestReadBack_AsksRarelyWhileDenied(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		for _, m := range f.etcd.Members() {
