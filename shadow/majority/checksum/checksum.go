@@ -88,11 +88,12 @@ func (t *Table) Delete(key []byte, revision int64) {
 	t.change(Sum{keyHash: maphash.Bytes(seed, key), modRevision: revision})
 }
 
-// change stores s, whose digest is zero for a deletion, unless the key has a newer entry.
+// change stores s, whose digest is zero for a deletion, unless the key has or may have had a newer entry.
 func (t *Table) change(s Sum) {
 	sh := t.lockShard(s.keyHash)
 	defer sh.mu.Unlock()
-	if e := sh.find(s.keyHash); e == nil || e.revision <= s.modRevision {
+	e := sh.find(s.keyHash)
+	if (e == nil && s.modRevision >= sh.droppedThrough) || (e != nil && e.revision <= s.modRevision) {
 		t.store(sh, s)
 	}
 }

@@ -60,6 +60,16 @@ func TestTable_WatchesNeverGoBackward(t *testing.T) {
 	assert.True(t, table.has(sum("k", 9, right)), "a recreated key")
 }
 
+// A third watch that lags can complete a majority for the second time, once another watch has ended.
+func TestPut_RevivesNoKeyWhoseTombstoneIsGone(t *testing.T) {
+	var table Table
+	table.Delete([]byte("k"), 7)
+	table.scanOne(sum("other", 2, right), Unanimous, 8)
+	table.EndScan(time.Now(), true)
+	table.Put(sum("k", 6, right))
+	assert.False(t, table.has(sum("k", 6, right)))
+}
+
 func TestAddPage_NeverReplacesNewerRecord(t *testing.T) {
 	var table Table
 	table.Put(sum("k", 7, right))
