@@ -114,7 +114,9 @@ func (w *Watcher) RememberPage(page compare.Result, requestedAt time.Time) {
 			records[sum] = checksum.Majority
 		}
 	}
-	w.checksums.AddPage(checksum.Page{RequestedAt: requestedAt, Revision: page.Range.Revision, Records: records})
+	// A revision that is too high would let the page's records pass for newer than a later change.
+	revision := page.Range.Revision - page.Skew
+	w.checksums.AddPage(checksum.Page{RequestedAt: requestedAt, Revision: revision, Records: records})
 }
 
 func (t tally) isUnanimous(ids []quorum.MemberID) bool {

@@ -11,6 +11,9 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/etcd-parallax/parallax/shadow/compare"
+	"github.com/etcd-parallax/parallax/shadow/majority/checksum"
 )
 
 func simulateRememberedKeys(t *testing.T, run func(*fixture)) {
@@ -145,5 +148,25 @@ func TestChecksums_ConfirmNothingAfterPossibleRestore(t *testing.T) {
 			time.Sleep(settleTime)
 		}
 		f.wantReads(get("k1"), 0)
+	})
+}
+
+// While m1 is ahead of the majority, a page bears m1's revision.
+func TestChecksums_KeepChangeAfterSkewedPage(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeRememberedKeys()
+		old := f.recordsOf(get("k1"))[0]
+		f.write(putOp("k1"))
+		revision := f.latest.Load().remembered.reached
+
+		page := compare.Result{Range: compare.Range{Revision: revision + 4}, Skew: 5}
+		for _, m := range f.etcd.Members() {
+			page.Responses = append(page.Responses, compare.Response{MemberID: m.ID, Status: compare.OK, KVs: []compare.KV{{
+				Key: old.Key, Value: old.Value,
+				CreateRevision: old.CreateRevision, ModRevision: old.ModRevision, Version: old.Version,
+			}}})
+		}
+		f.RememberPage(page, time.Now())
+		assert.Equal(f.t, checksum.Fails, f.checksums.Check(sumOf(old), revision))
 	})
 }
