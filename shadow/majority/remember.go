@@ -65,11 +65,12 @@ func (w *Watcher) rememberChange(next *watchState, change feed.Change) {
 	}
 }
 
-// skipUnremembered starts the remembered revisions over if a majority's watches are beyond them, as when they have
-// just started. An idle cluster would otherwise have none. w.mu must be held.
+// skipUnremembered starts the remembered revisions over if no majority's watches cover the next one, as when they
+// have just started. An idle cluster would otherwise have none. w.mu must be held.
 func (w *Watcher) skipUnremembered(next *watchState) {
+	covering := w.comparator.startedBy(next.remembered.reached)
 	delivered := next.majorityRevision(w.comparator.lastOf)
-	if delivered > next.remembered.reached {
+	if delivered > next.remembered.reached && !quorum.IsMajority(next.countVotes(covering), len(next.voters)) {
 		next.remembered = agreement{delivered, delivered}
 	}
 }

@@ -170,3 +170,21 @@ func TestChecksums_KeepChangeAfterSkewedPage(t *testing.T) {
 		assert.Equal(f.t, checksum.Fails, f.checksums.Check(sumOf(old), revision))
 	})
 }
+
+func TestChecksums_StayCurrentIfOneWatchRestartsWhileAnotherLags(t *testing.T) {
+	w := newIdleGate().watcher
+	s := &watchState{tally: tally{voters: ids{1, 2, 3}}}
+	w.comparator.start(1, 10)
+	w.comparator.start(2, 10)
+	w.skipUnremembered(s)
+	require.Equal(t, agreement{10, 10}, s.remembered)
+
+	w.comparator.record(1, 0, time.Now())
+	w.comparator.start(3, 11)
+	w.skipUnremembered(s)
+	assert.Equal(t, agreement{10, 10}, s.remembered, "m2 can still deliver revision 11")
+
+	w.comparator.end(2)
+	w.skipUnremembered(s)
+	assert.Equal(t, agreement{11, 11}, s.remembered)
+}
