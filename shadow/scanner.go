@@ -1,6 +1,7 @@
 package shadow
 
 import (
+	"context"
 	"time"
 
 	"github.com/etcd-parallax/parallax/shadow/compare"
@@ -41,6 +42,19 @@ func (d *Detector) newScanner(cfg Config) *scan.Scanner {
 		Interval:   cfg.ScanInterval,
 		Registerer: cfg.Registerer,
 	})
+}
+
+// scanAfterWatches runs the scanner once the watches have had a moment to start. A pass reads at the revision of its
+// start, and its checksums confirm reads only if the watches have delivered every change since.
+func (d *Detector) scanAfterWatches(ctx context.Context) {
+	select {
+	case <-ctx.Done():
+	case <-d.members.Ready():
+	}
+	waitCtx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	d.majority.AwaitStartup(waitCtx)
+	d.scanner.Run(ctx)
 }
 
 // onAlarm starts a scan after a CORRUPT alarm, because the operator needs to know

@@ -1,6 +1,7 @@
 package majority
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -25,6 +26,17 @@ const (
 // maxStartupTime is how long the phase Starting lasts once a member can serve clients. That member's
 // peers are then up, and a few rounds of probes have had the chance to find them.
 const maxStartupTime = 3 * time.Second
+
+// AwaitStartup blocks until the phase is no longer Starting, or ctx is canceled.
+func (w *Watcher) AwaitStartup(ctx context.Context) {
+	for s := w.latest.Load(); s.startup.phase == Starting; s = w.latest.Load() {
+		select {
+		case <-s.replaced:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
 
 // A startup tracks the [Phase]. The zero value is Starting.
 type startup struct {

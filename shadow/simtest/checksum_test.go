@@ -132,3 +132,21 @@ func TestChecksums_StartOverAfterRestore(t *testing.T) {
 		assert.Equal(t, "after the restore", h.readTargetKey(t))
 	})
 }
+
+func TestChecksums_AreCurrentAfterFirstScanOfBusyCluster(t *testing.T) {
+	keepWriting := func(h *harness) {
+		conn := h.connectDirectly(h.cluster.Members()[0])
+		h.wg.Go(func() {
+			for range 500 {
+				if err := putDirectly(t.Context(), conn, otherKey, "busy"); err != nil {
+					t.Error(err)
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+		})
+	}
+	simulate(t, 1, 3, func(h *harness) {
+		time.Sleep(recoveryTime)
+		assert.Equal(t, majority.AllKeys, h.detector.Majority().Status().Checksums)
+	}, withOldKeys(t), keepWriting)
+}
