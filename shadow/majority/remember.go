@@ -52,10 +52,12 @@ func (a agreement) followedBy(revision int64) agreement {
 	return agreement{a.after, max(a.reached, revision)}
 }
 
-// rememberChange records a change that a majority has made. w.mu must be held, so that no Gate sees a revision
-// as remembered before its checksums.
-func (w *Watcher) rememberChange(next *watchState, change feed.Change) {
-	next.remembered = next.remembered.followedBy(change.Revision())
+// maxEventsUnderLock is the size of the largest change that goes into the checksums before its responses are released.
+// Deleting 500,000 keys would otherwise hold up all clients for a third of a second.
+const maxEventsUnderLock = 1000
+
+// rememberChange records a change that a majority has made.
+func (w *Watcher) rememberChange(change feed.Change) {
 	for _, event := range change {
 		if event.GetType() == mvccpb.PUT {
 			w.checksums.Put(sumOf(event.GetKv()))
@@ -80,7 +82,7 @@ func (w *Watcher) skipUnremembered(next *watchState) {
 func (w *Watcher) hasCurrentChecksums(s *watchState, c pendingClaim) bool {
 	// A single key without a record is left to a read, which can be batched.
 	hasAllSums := c.Kind == claim.Records && int64(len(c.sums)) == c.Count && (c.Count > 0 || len(c.End) > 0)
-	if !hasAllSums || c.Revision > s.remembered.reached || !s.lineage.isUnbroken() {
+	if !hasAllSums || c.Revision > s.remembered.reached || w.numUnremembered.Load() > 0 || !s.lineage.isUnbroken() {
 		return false
 	}
 	return !slices.ContainsFunc(c.sums, func(sum checksum.Sum) bool {

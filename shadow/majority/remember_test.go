@@ -3,6 +3,7 @@ package majority
 // These tests cover the reads that the checksums confirm.
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -187,4 +188,26 @@ func TestChecksums_StayCurrentIfOneWatchRestartsWhileAnotherLags(t *testing.T) {
 	w.comparator.end(2)
 	w.skipUnremembered(s)
 	assert.Equal(t, agreement{11, 11}, s.remembered)
+}
+
+func TestChecksums_FollowLargeDeletion(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeRememberedKeys()
+		for batch := range maxEventsUnderLock/100 + 1 {
+			var ops []*pb.RequestOp
+			for i := range 100 {
+				ops = append(ops, putOp(fmt.Sprint("many/", batch, "/", i)))
+			}
+			f.write(ops...)
+		}
+		deleted := f.recordsOf(get("many/0/0"))
+		f.wantExchange(deleteKeys("many/", "many0"), protected)
+		time.Sleep(time.Second)
+		assert.Equal(f.t, unprotected, f.relayInstead(get("many/0/0"), deleted...))
+		f.wantReads(get("k1"), 0)
+
+		// No simulated time passes while the table is being updated.
+		f.numUnremembered.Add(1)
+		f.wantReads(get("k2"), 1)
+	})
 }

@@ -281,6 +281,15 @@ var checksumMutants = []mutant{
 		message:  "--- FAIL",
 	},
 	{
+		name:     "a checksum confirms nothing while the table lacks a change",
+		file:     "shadow/majority/remember.go",
+		original: `w.numUnremembered.Load() > 0`,
+		mutated:  `(!MUTATED && w.numUnremembered.Load() > 0)`,
+		pkg:      majorityPkg,
+		test:     "TestChecksums_FollowLargeDeletion",
+		message:  "--- FAIL",
+	},
+	{
 		name:     "every record of a claim needs a checksum",
 		file:     "shadow/majority/remember.go",
 		original: `int64(len(c.sums)) == c.Count`,
