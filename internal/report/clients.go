@@ -72,8 +72,8 @@ const (
 	SafetyProtected ClientSafety = "protected"
 	// SafetyMonitored means that clients use only members that are being compared and are not known to
 	// differ, but that some or all responses do not wait for a majority. A client can then read wrong
-	// data before Parallax moves it. This is the healthy state with --wait-for-majority=false, and for
-	// five minutes after a call or a connection that could not be decoded.
+	// data before Parallax moves it. This is the healthy state with --wait-for-majority=false, while a
+	// connected client is unprotected, and for five minutes after a call or a connection that could not be decoded.
 	SafetyMonitored ClientSafety = "monitored"
 )
 

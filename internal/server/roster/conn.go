@@ -87,6 +87,10 @@ func (c *Conn) show(h habit, update func(owner *client, now time.Time)) {
 
 // Close implements [inspect.Handler].
 func (c *Conn) Close() {
+	if !c.hasRequest {
+		c.show(asksOtherThings, func(*client, time.Time) {}) // list a client that never gets as far as a request
+	}
+
 	owner := c.client.Load()
 	owner.mu.Lock()
 	for h, isShown := range c.habits {

@@ -137,6 +137,12 @@ func TestClients_RememberLongWebSocketAfterItsEnd(t *testing.T) {
 	})
 }
 
+func TestClients_IncludeOneThatLeftWithoutRequest(t *testing.T) {
+	r := roster.New(true)
+	connect(r, "10.0.0.1").Close()
+	assert.Equal(t, roster.GRPC, onlyClient(t, r).Protocol)
+}
+
 func TestClients_AreToldApart(t *testing.T) {
 	r := roster.New(true)
 	open := func(info inspect.Conn, request inspect.Request) { r.NewConn(info, nextHandler{}).OnRequest(request) }

@@ -39,10 +39,16 @@ func addClientTable(r *report.Report, p *ProxyState) {
 	}
 	c.NumUnlisted = len(clients) - len(c.Table)
 
-	// "etcdctl member list" looks the same, but leaves at once.
-	isBypassing := func(c *roster.Client) bool { return c.Standing == roster.Bypassing && len(c.Connections) > 0 }
-	if i := slices.IndexFunc(clients, isBypassing); i >= 0 {
-		r.Warn(bypassNotice(rowOf(clients[i], p), p.HidesClients))
+	// Patroni keeps its connection. Go clients close theirs, as "etcdctl member list" does, and a gRPC client that
+	// stays is more likely to monitor the members. Only the first kind is certain enough for a warning.
+	isBypassing := func(c *roster.Client) bool { return c.Standing == roster.Bypassing }
+	isCertain := func(c *roster.Client) bool { return isBypassing(c) && len(c.Connections) > 0 && !usesGRPC(*c) }
+	if i := slices.IndexFunc(clients, isCertain); i >= 0 {
+		r.Warn(report.Noticef(report.CodeClientBypasses, "%s",
+			describeBypass(rowOf(clients[i], p), p.HidesClients, "so it probably")))
+	} else if i := slices.IndexFunc(clients, isBypassing); i >= 0 {
+		text := describeBypass(rowOf(clients[i], p), p.HidesClients, "so unless it is a tool such as etcdctl, it")
+		c.Details = append(c.Details, report.Detail{Label: "Bypass", Text: text})
 	}
 }
 
@@ -73,7 +79,8 @@ func rowOf(c *roster.Client, p *ProxyState) report.ClientRow {
 	return row
 }
 
-func bypassNotice(c report.ClientRow, isHidden bool) report.Notice {
+// describeBypass names the setting that the client needs, if its user agent tells.
+func describeBypass(c report.ClientRow, isHidden bool, inference string) string {
 	name, setting := "The client at "+c.Address, ""
 	switch program, _, _ := strings.Cut(c.Program(), "/"); {
 	case isHidden:
@@ -83,6 +90,6 @@ func bypassNotice(c report.ClientRow, isHidden bool) report.Notice {
 	case program == "grpc-go":
 		setting = ` Vault needs sync = "false", M3 a negative autoSyncInterval, and other Go clients no AutoSyncInterval.`
 	}
-	return report.Noticef(report.CodeClientBypasses, "%s has asked for the members and for no key, so it probably "+
-		"bypasses the proxy, and is not protected.%s", name, setting)
+	return name + " has asked for the members and for no key, " + inference + " bypasses the proxy, and is not " +
+		"protected." + setting
 }

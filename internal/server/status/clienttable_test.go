@@ -54,6 +54,8 @@ func withClients(clients ...roster.Client) *fixture {
 
 func TestWriteText_ListsClients(t *testing.T) {
 	worker := newClient("10.0.0.5", "", "grpc-java/1.60", roster.GRPC, roster.Protected)
+	vault := newClient("10.0.0.6", "vault", "grpc-go/1.72.1", roster.GRPC, roster.Bypassing)
+	vault.Connections = nil
 	var text strings.Builder
 	for _, tt := range []struct {
 		name                string
@@ -65,6 +67,7 @@ func TestWriteText_ListsClients(t *testing.T) {
 		{name: "verbose", clients: []roster.Client{apiServer, worker, healthCheck}, isVerbose: true},
 		{name: "only a health check", clients: []roster.Client{healthCheck}},
 		{name: "only a bypass", clients: []roster.Client{bypasser}},
+		{name: "a Go client has left", clients: []roster.Client{apiServer, vault}},
 		{name: "all kinds", clients: []roster.Client{apiServer, healthCheck, webSocket, bypasser}},
 		{name: "another user", clients: []roster.Client{apiServer, bypasser}, isHidden: true},
 	} {
@@ -83,12 +86,25 @@ func TestBuild_CallsNoIdleClientProtected(t *testing.T) {
 	assert.Equal(t, report.SafetyNoClients, withClients(bypasser, healthCheck).complete(t).Monitoring.Clients.Safety)
 }
 
-func TestBuild_WarnsOfBypassOnlyWhileClientIsConnected(t *testing.T) {
+func TestBuild_CallsClientsMonitoredWhileOneIsUnprotected(t *testing.T) {
+	v2 := newClient("10.0.0.6", "", "", roster.HTTP, roster.Unprotected)
+	assert.Equal(t, report.SafetyMonitored, withClients(v2).complete(t).Monitoring.Clients.Safety)
+	assert.Equal(t, report.SafetyMonitored, withClients(apiServer, v2).complete(t).Monitoring.Clients.Safety)
+
+	v2.Connections = nil
+	assert.Equal(t, report.SafetyProtected, withClients(apiServer, v2).complete(t).Monitoring.Clients.Safety)
+}
+
+func TestBuild_WarnsOnlyOfBypassThatNoToolResembles(t *testing.T) {
 	assert.True(t, withClients(apiServer, bypasser).complete(t).HasNotice(report.CodeClientBypasses))
 
-	etcdctl := bypasser
-	etcdctl.Connections = nil
-	assert.False(t, withClients(apiServer, etcdctl).complete(t).HasNotice(report.CodeClientBypasses))
+	curl, monitor := bypasser, newClient("10.0.0.7", "", "grpc-go/1.72.1", roster.GRPC, roster.Bypassing)
+	curl.Connections = nil
+	for _, c := range []roster.Client{curl, monitor} {
+		r := withClients(apiServer, c).complete(t)
+		assert.Empty(t, r.Warnings)
+		assert.Contains(t, fmt.Sprint(r.Monitoring.Clients.Details), c.Address+" has asked for the members")
+	}
 }
 
 func TestBuild_HidesClientsFromOtherUsers(t *testing.T) {
