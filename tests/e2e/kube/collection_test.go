@@ -81,6 +81,13 @@ func newCollection(plane *controlPlane, store cache.Store, apiPath, keyPrefix st
 	}}
 }
 
+// withoutInformer returns only the views that kube-apiserver itself serves.
+func (c *collection) withoutInformer() *collection {
+	views := maps.Clone(c.views)
+	delete(views, "informer")
+	return &collection{keyPrefix: c.keyPrefix, views: views}
+}
+
 // waitUntilEqual waits until every view has the same objects and versions as m.
 func (c *collection) waitUntilEqual(ctx context.Context, m *cluster.Member) error {
 	return poll(ctx, "the views of "+c.keyPrefix, func() error {
