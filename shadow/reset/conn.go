@@ -134,6 +134,10 @@ func (c *Conn) begin(r *reset) {
 
 // onWatch adds a new watch to s, and applies the resets to it.
 func (c *Conn) onWatch(s *stream, w Watch) {
+	if w.IsInRegistry {
+		c.resetter.hasSeenKubernetes.Store(true)
+	}
+
 	c.resetter.mu.Lock()
 	defer c.resetter.mu.Unlock()
 	if c.isUndecodable {

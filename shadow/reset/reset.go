@@ -58,6 +58,8 @@ type Resetter struct {
 	// isLasting reports whether there are resets. It keeps ordinary reads from taking mu.
 	isLasting atomic.Bool
 
+	hasSeenKubernetes atomic.Bool
+
 	// mu guards the fields below, and those of every Conn.
 	mu      sync.Mutex
 	resets  []*reset // those whose window is open, oldest first
@@ -134,6 +136,9 @@ func (r *Resetter) IsResetting() bool {
 	}
 	return r.awaitsReconnects()
 }
+
+// HasSeenKubernetes reports whether any client has ever created a watch for which [Watch.IsInRegistry] is set.
+func (r *Resetter) HasSeenKubernetes() bool { return r.hasSeenKubernetes.Load() }
 
 // awaitsReconnects reports whether most clients of the latest reset may have yet to come back. r.mu must be held.
 func (r *Resetter) awaitsReconnects() bool {

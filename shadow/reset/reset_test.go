@@ -528,3 +528,17 @@ func TestResetter_CountsListOfPastOnlyOutsideRegistry(t *testing.T) {
 		})
 	}
 }
+
+func TestResetter_SeesKubernetesOnlyBelowRegistry(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		client := f.connect("client", false)
+		client.watch(resumed(true))
+		assert.False(t, f.HasSeenKubernetes(), "an application with the options of kube-apiserver")
+
+		pods := resumed(true)
+		pods.Key, pods.RangeEnd = []byte("/registry/pods/"), []byte("/registry/pods0")
+		client.watch(pods)
+		client.Close()
+		assert.True(t, f.HasSeenKubernetes(), "a drain closes the connection")
+	})
+}
