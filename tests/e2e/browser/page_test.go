@@ -51,6 +51,10 @@ func TestStatusPage(t *testing.T) {
 		"selected time is kept":      testSelectedTime,
 		"right-to-left text":         testRightToLeft,
 		"flags are not broken":       testFlagsAreNotBroken,
+		"table of clients":           testClientTable,
+		"many clients":               testManyClients,
+		"clients that are not shown": testClientsNotShown,
+		"names of clients are text":  testHostileClient,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -124,13 +128,14 @@ func checkLayouts(t *testing.T, tab *browserTab, name string) {
 
 func testHealthyLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	tab.open(b.url)
-	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour")
+	tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour", "Clients")
 	tab.waitForSubstring("#summary", "All 3 members")
 	tab.waitForTexts("#cluster, #cluster-id, #activity dd",
 		"prod-eu-3", "Cluster ID ef37ad9dc622a7c4", "48,000 keys in the last hour", "9,310 keys, 12 minutes ago")
 	tab.waitForSubstring("#members", "etcd-1 leader ok 41 2 ms 120417 212.0 MiB")
 	tab.waitForTexts("#clients dd",
-		"proxy, listening on https://127.0.0.1:23790", "--wait-for-majority is on, and --reset-watches is auto",
+		"proxy with PID 812 on cp1, listening on https://127.0.0.1:23790",
+		"--wait-for-majority is on, and --reset-watches is auto",
 		"active; 4,512,000 responses protected, 0 unprotected, 0 withheld")
 	tab.waitForTexts("#diagram text",
 		"Clients", "126", "Parallax", "proxy", "41", "etcd-1", "ok", "42", "etcd-2", "ok", "43", "etcd-3", "ok")
@@ -146,7 +151,7 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(r)
 	tab.open(b.url)
 	tab.waitForTexts("h2", "≠ Divergent", "✓ Clients: protected",
-		"Next steps", "Incident 770c91d2", "2 keys differ", "Members", "Last hour")
+		"Next steps", "Incident 770c91d2", "2 keys differ", "Members", "Last hour", "Clients")
 	tab.waitForTexts("#safety.good p, #notices", "126 connections use etcd-1 and etcd-3. etcd-2 is drained.")
 	tab.waitForTexts(".path:has(.cross) text, .box.error text", "0", "etcd-2", "divergent, drained")
 	tab.waitForTexts("#summary", "etcd-2 differs from etcd-1 and etcd-3.")
@@ -160,7 +165,8 @@ func testDivergentLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	checkLayouts(t, tab, "divergent")
 
 	b.setStatus(consistentReport())
-	tab.waitForTexts("h2, .error, .cross, #steps", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour")
+	tab.waitForTexts("h2, .error, .cross, #steps",
+		"✓ Consistent", "✓ Clients: protected", "Members", "Last hour", "Clients")
 }
 
 func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
@@ -170,7 +176,7 @@ func testResolvedLayout(t *testing.T, tab *browserTab, b *fakeBackend) {
 	b.setStatus(status.Build(s))
 	tab.open(b.url)
 	tab.waitForTexts("h2, #no-action",
-		"✓ Consistent", "✓ Clients: protected", "Last incident 770c91d2", "Members", "Last hour")
+		"✓ Consistent", "✓ Clients: protected", "Last incident 770c91d2", "Members", "Last hour", "Clients")
 	tab.waitForSubstring("#history", "worker-007 differed on etcd-2")
 	tab.waitForSubstring("#history", "the members' data matched again")
 	checkLayouts(t, tab, "resolved")
@@ -308,7 +314,8 @@ func testRefusalAndFailover(t *testing.T, tab *browserTab, b *fakeBackend) {
 		s.Members[i].ClientConnections = new(0)
 	}
 	s.Proxy.Admission = proxy.Admission{IsBlocked: true, Refusals: []proxy.Refusal{{
-		Reason: "tls_handshake", Connections: 14, Address: "10.0.0.9", LastAt: s.Now,
+		Reason: "tls_handshake", Connections: 14, Address: "10.0.0.9",
+		FirstAt: s.Now.Add(-time.Minute), LastAt: s.Now,
 		Err: fmt.Errorf("the common name %s is not listed in --client-cert-allowed-cn", hostileName+"\u202e"),
 	}}}
 	s.Proxy.Failovers = []report.Failover{{
@@ -448,7 +455,7 @@ func testLostContact(t *testing.T, tab *browserTab, b *fakeBackend) {
 	} {
 		t.Log(name)
 		b.setStatus(consistentReport())
-		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour")
+		tab.waitForTexts("h2", "✓ Consistent", "✓ Clients: protected", "Members", "Last hour", "Clients")
 		b.statusHandler.Store(&fault)
 		tab.waitForTexts("#headline, #clients-headline, #no-action", "! Cannot reach Parallax")
 		assert.Contains(t, tab.eval("getComputedStyle(document.querySelector('#report')).filter"), "grayscale")

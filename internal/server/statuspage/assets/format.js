@@ -25,3 +25,6 @@ export function formatUptime(seconds) {
   }
   return 'less than a minute';
 }
+
+export const secondsBetween = (start, end) => Math.max(0, Date.parse(end) - Date.parse(start)) / 1000;
+export const formatAge = (seconds) => (seconds < 60 ? `${Math.floor(seconds)}\u00a0s` : formatUptime(seconds));

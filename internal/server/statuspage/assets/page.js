@@ -3,7 +3,9 @@
 
 import { drawDiagram } from './diagram.js';
 import { byId, element, setChildren, setText } from './dom.js';
-import { capitalize, formatBytes, formatCount, formatUptime, memberName, memberTone, plural } from './format.js';
+import {
+  capitalize, formatAge, formatBytes, formatCount, formatUptime, memberName, memberTone, plural, secondsBetween,
+} from './format.js';
 import { drawPlot } from './plot.js';
 
 const reportSchema = 'parallax.report/v1';
@@ -146,9 +148,11 @@ function renderDifferences(report) {
   byId('differences-section').hidden = differences.length === 0;
 }
 
+// wideCell returns a table cell that a phone does not show.
+const wideCell = (text) => element('td', { class: 'wide-only' }, text || '–');
+
 function renderMembers({ cluster, members, monitoring }) {
   const isProxy = monitoring.mode === 'proxy';
-  const wideCell = (text) => element('td', { class: 'wide-only' }, text || '–');
   setChildren(byId('members'), members.map((member) => element('tr', { 'data-id': member.id },
     element('th', { scope: 'row' }, memberName(member), ' ', element('small', {}, member.role)),
     element('td', { class: memberTone(member) }, member.status_label),
@@ -165,10 +169,35 @@ function renderMembers({ cluster, members, monitoring }) {
   byId('members-section').hidden = members.length === 0;
 }
 
+function clientRow(client, reportTime) {
+  const { address, common_name: name, user_agent: agent, protocol, standing, last_request_at: lastRequestAt } = client;
+  const counts = ['protected', 'unprotected', 'withheld'].filter((outcome) => client[outcome] > 0)
+    .map((outcome) => `${formatCount(client[outcome])}\u00a0${outcome}`);
+  const tone = standing === 'protected' || standing === 'idle' ? '' : 'warning';
+  return element('tr', { 'data-id': JSON.stringify([address, name, agent, protocol]) },
+    element('th', { scope: 'row' }, name || address,
+      element('small', {}, [name && address, protocol, agent].filter(Boolean).join(', '))),
+    wideCell(client.members.join(', ')),
+    wideCell(formatCount(client.connections)),
+    wideCell(lastRequestAt && formatAge(secondsBetween(lastRequestAt, reportTime))),
+    element('td', { class: tone }, standing, element('small', {}, counts.join(', '))));
+}
+
+// renderClientTable lists the clients. The report of an observer, or of an older proxy, has no table.
+function renderClientTable({ time, monitoring }) {
+  const { table = [], unlisted = 0 } = monitoring.clients ?? {};
+  setChildren(byId('client-rows'), table.map((client) => clientRow(client, time)));
+  setText('unlisted', unlisted > 0 && (table.length > 0
+    ? `The table omits ${plural(unlisted, 'client')}. Clients that need attention come first.`
+    : `${plural(unlisted, 'client is', 'clients are')} hidden from this user. Run "parallax status" with sudo.`));
+  byId('client-table').hidden = table.length === 0;
+  byId('client-table-section').hidden = table.length + unlisted === 0;
+}
+
 // renderInstance identifies the instance, because through an SSH tunnel every URL says 127.0.0.1.
 function renderInstance({ time, monitoring: { instance } }) {
   // Use the report's time, because the browser's clock may differ from the host's.
-  const seconds = (Date.parse(time) - Date.parse(instance.started_at)) / 1000;
+  const seconds = secondsBetween(instance.started_at, time);
   setText('host', instance.host);
   setText('process', `up ${formatUptime(seconds)} · ${instance.version}`);
 }
@@ -190,6 +219,7 @@ function render(report) {
   renderMembers(report);
   setChildren(byId('plot'), [drawPlot(report)]);
   renderDetails('activity', monitoring.activity);
+  renderClientTable(report);
   byId('report').hidden = false;
 
   // Capitalize the summary, unless it starts with a name, whose case must not change.
