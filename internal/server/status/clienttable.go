@@ -82,6 +82,9 @@ func rowOf(c *roster.Client, p *ProxyState) report.ClientRow {
 // describeBypass names the setting that the client needs, if its user agent tells.
 func describeBypass(c report.ClientRow, isHidden bool, inference string) string {
 	name, setting := "The client at "+c.Address, ""
+	if c.CommonName != "" {
+		name = "The client " + c.Name()
+	}
 	switch program, _, _ := strings.Cut(c.Program(), "/"); {
 	case isHidden:
 		name = "A client"

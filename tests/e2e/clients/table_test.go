@@ -53,6 +53,7 @@ func testToldApart(t *testing.T, c *cluster.Cluster) {
 
 	text := waitForStatus(t, p, bypassAdvice)
 	assert.NotContains(t, text, "Clients: PROTECTED", "with a WebSocket")
+	assert.Contains(t, text, "Warning: The client patroni (127.0.0.1) has asked")
 	assert.Regexp(t, ` STATUS patroni \(127.0.0.1\) Patroni/3.0.2 HTTP m\d 1 \w+ bypassing `+
 		`dashboard \(127.0.0.1\) Mozilla/5.0 WebSocket m\d 1 \w+ unprotected `, text)
 	assert.Regexp(t, ` apiserver \(127.0.0.1\) grpc-go/\S+ gRPC m\d 1 \w+ protected `, text)
