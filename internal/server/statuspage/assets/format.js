@@ -27,4 +27,5 @@ export function formatUptime(seconds) {
 }
 
 export const secondsBetween = (start, end) => Math.max(0, Date.parse(end) - Date.parse(start)) / 1000;
-export const formatAge = (seconds) => (seconds < 60 ? `${Math.floor(seconds)}\u00a0s` : formatUptime(seconds));
+export const formatAge = (seconds) =>
+  (seconds < 60 ? `${Math.floor(seconds)} s` : formatUptime(seconds)).replace(' ', '\u00a0');
