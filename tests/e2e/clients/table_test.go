@@ -137,8 +137,8 @@ func testManyAddresses(t *testing.T, c *cluster.Cluster) {
 	if testutil.IsFull() {
 		var files syscall.Rlimit
 		require.NoError(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
-		// The proxy needs two file descriptors for each connection, and some for itself.
-		numClients, numOpen = 10_000, int(min(10_000, files.Max/2-300))
+		// The proxy needs two file descriptors for each connection, and keeps up to a tenth for itself.
+		numClients, numOpen = 10_000, int(min(10_000, files.Max/20*9))
 	}
 	p := startProxy(t, c, fmt.Sprint("--max-connections=", numOpen+100))
 	bypass(t, c, p, "127.9.0.1")
