@@ -30,6 +30,7 @@ func TestClients(t *testing.T) {
 		{"only a bypass with the v2 API", testOnlyV2Bypass},
 		{"one refused command", testRefusedCommand},
 		{"balancer without gRPC", testHTTPBalancer},
+		{"balancer without HTTP/2", testHTTP1Balancer},
 		{"many addresses", testManyAddresses},
 	} {
 		t.Run(tc.name, func(t *testing.T) { tc.run(t, c) })

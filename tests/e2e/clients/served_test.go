@@ -39,7 +39,7 @@ func testRefusedCommand(t *testing.T, c *cluster.Cluster) {
 }
 
 func testHTTPBalancer(t *testing.T, c *cluster.Cluster) {
-	p := parallax.StartT(t, parallax.Options{Endpoints: []string{startHTTPBalancer(t, c)}, SkipReadyWait: true})
+	p := parallax.StartT(t, parallax.Options{Endpoints: []string{startHTTPBalancer(t, c, "")}, SkipReadyWait: true})
 	assert.NotContains(t, waitForStatus(t, p, "does not offer etcd's gRPC API"), notServed, "before the first client")
 
 	gateway := newHTTPClient(t, "127.0.0.1", "apisix/3.9", nil)
@@ -48,6 +48,16 @@ func testHTTPBalancer(t *testing.T, c *cluster.Cluster) {
 
 	require.Error(t, etcdctlGet(t, p))
 	waitForStatus(t, p, notServed)
+}
+
+func testHTTP1Balancer(t *testing.T, c *cluster.Cluster) {
+	url := startHTTPBalancer(t, c, "option disable-h2-upgrade")
+	p := parallax.StartT(t, parallax.Options{Endpoints: []string{url}, SkipReadyWait: true})
+	waitForStatus(t, p, "cannot reach the cluster")
+
+	gateway := newHTTPClient(t, "127.0.0.1", "apisix/3.9", nil)
+	require.NoError(t, gateway.readKey(t.Context(), p.ClientURL))
+	assert.NotContains(t, waitForStatus(t, p, "1 connection uses"), notServed)
 }
 
 // balancerConfig makes HAProxy forward every request as HTTP/1.1. It takes its own address, a member's address, and the
@@ -63,8 +73,8 @@ listen etcd
   server m1 %s ssl ca-file %s crt %s alpn http/1.1
 `
 
-// startHTTPBalancer runs HAProxy in HTTP mode until the test ends, and returns its URL.
-func startHTTPBalancer(t *testing.T, c *cluster.Cluster) string {
+// startHTTPBalancer runs HAProxy in HTTP mode until the test ends, with one more option, and returns its URL.
+func startHTTPBalancer(t *testing.T, c *cluster.Cluster, option string) string {
 	t.Helper()
 	path, port := testutil.RequireProgram(t, "haproxy"), loopback.Port(2379)
 	ip, err := loopback.Address(port)
@@ -76,7 +86,7 @@ func startHTTPBalancer(t *testing.T, c *cluster.Cluster) string {
 	require.NoError(t, os.WriteFile(pemFile, append(cert, key...), 0o600))
 	config := fmt.Appendf(nil, balancerConfig,
 		fmt.Sprint(ip, ":", port), strings.TrimPrefix(c.Members[0].ClientURL, "https://"), c.CA.CertFile, pemFile)
-	require.NoError(t, os.WriteFile(configFile, config, 0o600))
+	require.NoError(t, os.WriteFile(configFile, fmt.Appendln(config, " ", option), 0o600))
 
 	var log testutil.LogBuffer
 	balancer, err := process.Start(process.Spec{Path: path, Args: []string{"-db", "-f", configFile}, Stderr: &log})
