@@ -14,7 +14,7 @@ import (
 )
 
 // statusReport returns the current state of the cluster and of this instance. It sends no requests
-// to the members, and is safe for concurrent use. Unless showsKeys is true, the report names no key, and lists no client.
+// to the members, and is safe for concurrent use. Unless showsKeys is true, the report names no key or client.
 func (s *server) statusReport(showsKeys bool) *report.Report {
 	names := s.names
 	if !showsKeys {

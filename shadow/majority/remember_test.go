@@ -161,11 +161,12 @@ func TestChecksums_KeepChangeAfterSkewedPage(t *testing.T) {
 		revision := f.latest.Load().remembered.reached
 
 		page := compare.Result{Range: compare.Range{Revision: revision + 4}, Skew: 5}
+		kvs := []compare.KV{{
+			Key: old.Key, Value: old.Value,
+			CreateRevision: old.CreateRevision, ModRevision: old.ModRevision, Version: old.Version,
+		}}
 		for _, m := range f.etcd.Members() {
-			page.Responses = append(page.Responses, compare.Response{MemberID: m.ID, Status: compare.OK, KVs: []compare.KV{{
-				Key: old.Key, Value: old.Value,
-				CreateRevision: old.CreateRevision, ModRevision: old.ModRevision, Version: old.Version,
-			}}})
+			page.Responses = append(page.Responses, compare.Response{MemberID: m.ID, Status: compare.OK, KVs: kvs})
 		}
 		f.RememberPage(page, time.Now())
 		assert.Equal(f.t, checksum.Fails, f.checksums.Check(sumOf(old), revision))

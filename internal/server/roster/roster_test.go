@@ -22,7 +22,7 @@ const (
 	memberList = "/etcdserverpb.Cluster/MemberList"
 )
 
-var m1, m2 = endpoint.Endpoint{Scheme: "http", Address: "m1:2379"}, endpoint.Endpoint{Scheme: "http", Address: "m2:2379"}
+var m1, m2 = endpoint.Endpoint{Address: "m1:2379"}, endpoint.Endpoint{Address: "m2:2379"}
 
 // nextHandler stands for the shadow.
 type nextHandler struct{ inspect.Handler }

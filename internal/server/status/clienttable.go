@@ -91,7 +91,8 @@ func describeBypass(c report.ClientRow, isHidden bool, inference string) string 
 	case program == "Patroni":
 		setting = ` Patroni needs "use_proxies: true".`
 	case program == "grpc-go":
-		setting = ` Vault needs sync = "false", M3 a negative autoSyncInterval, and other Go clients no AutoSyncInterval.`
+		setting = ` Vault needs sync = "false", M3 a negative autoSyncInterval, and other Go clients no ` +
+			"AutoSyncInterval."
 	}
 	return name + " has asked for the members and for no key, " + inference + " bypasses the proxy, and is not " +
 		"protected." + setting

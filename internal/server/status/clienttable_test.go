@@ -20,9 +20,9 @@ import (
 )
 
 func newClient(address, name, agent string, protocol roster.Protocol, standing roster.Standing) roster.Client {
+	id := roster.ID{Client: inspect.Client{Address: address, CommonName: name}, UserAgent: agent, Protocol: protocol}
 	c := roster.Client{
-		ID:       roster.ID{Client: inspect.Client{Address: address, CommonName: name}, UserAgent: agent, Protocol: protocol},
-		Standing: standing, Connections: map[endpoint.Endpoint]int{{Address: "m1"}: 2},
+		ID: id, Standing: standing, Connections: map[endpoint.Endpoint]int{{Address: "m1"}: 2},
 		LastRequestAt: newFixture().Now.Add(-3 * time.Second),
 	}
 	if standing == roster.Protected {
@@ -120,7 +120,8 @@ func TestBuild_HidesClientsFromOtherUsers(t *testing.T) {
 func TestBuild_KeepsClientThatNeedsAttentionInCrowd(t *testing.T) {
 	var crowd []roster.Client
 	for i := range 10_000 {
-		crowd = append(crowd, newClient(fmt.Sprint("10.1.", i/256, ".", i%256), "", "app", roster.GRPC, roster.Protected))
+		address := fmt.Sprint("10.1.", i/256, ".", i%256)
+		crowd = append(crowd, newClient(address, "", "app", roster.GRPC, roster.Protected))
 	}
 	c := withClients(append(crowd, webSocket)...).complete(t).Monitoring.Clients
 	assert.Less(t, len(c.Table), 100)
