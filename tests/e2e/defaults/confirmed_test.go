@@ -72,7 +72,11 @@ func startPolling(t *testing.T) *pollEnv {
 	}
 	_, err := m.Client().Defragment(testContext(t), m.ClientURL)
 	require.NoError(t, err)
-	e := &pollEnv{Cluster: c, member: m, proxy: startProxy(t, parallax.Options{Endpoints: c.Endpoints()})}
+	// A scan would give the record a checksum, which confirms or exposes it whether or not a peer has returned it.
+	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--scan-interval=0"}})
+	harness.WaitForMembers(t, p, len(c.Members))
+	waitForProtection(t, p)
+	e := &pollEnv{Cluster: c, member: m, proxy: p}
 	e.client = connectTo(t, e.proxy.ClientURL, m)
 
 	harness.Eventually(t, "a poll to be protected", func() bool {
