@@ -42,6 +42,7 @@ func TestFirstRead_IsProtectedWithoutReadOnPeer(t *testing.T) {
 
 func assertGetsAskNoPeer(t *testing.T, p *parallax.Process, kv pb.KVClient) {
 	t.Helper()
+	before := countVerifyingRequests(t, p)
 	for i := range otherKeys.Count {
 		resp, err := kv.Range(testContext(t), &pb.RangeRequest{Key: []byte(otherKeys.Key(i))})
 		require.NoError(t, err)
@@ -49,8 +50,7 @@ func assertGetsAskNoPeer(t *testing.T, p *parallax.Process, kv pb.KVClient) {
 	}
 	logResponses(t, p)
 	assert.Equal(t, otherKeys.Count, countResponses(t, p, protectedLabel), "protected gets")
-	assert.Zero(t, harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.MajorityLabel),
-		"the requests that verified the gets")
+	assert.Zero(t, countVerifyingRequests(t, p)-before, "the requests that verified the gets")
 }
 
 func (s *site) assertListIsOnlyCounted(t *testing.T, p *parallax.Process, kv pb.KVClient) {

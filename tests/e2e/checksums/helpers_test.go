@@ -2,6 +2,7 @@ package checksums
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -62,6 +63,22 @@ func (s *site) put(t *testing.T, key, value string) (revision int64) {
 	require.NoError(t, err)
 	require.NoError(t, s.WaitApplied(t.Context()))
 	return resp.Header.Revision
+}
+
+// delayScan writes keys that sort before prefix, and that take the scan several seconds. It returns their size.
+func (s *site) delayScan(t *testing.T) (bytes int) {
+	t.Helper()
+	const numKeys, keysPerTxn, valueSize = 200, 10, 100 << 10
+	for first := 0; first < numKeys; first += keysPerTxn {
+		var puts []clientv3.Op
+		for i := first; i < first+keysPerTxn; i++ {
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("/a/", i), strings.Repeat("v", valueSize)))
+		}
+		_, err := s.m2.Client().Txn(testContext(t)).Then(puts...).Commit()
+		require.NoError(t, err)
+	}
+	require.NoError(t, s.WaitApplied(t.Context()))
+	return numKeys * valueSize
 }
 
 // startProxy starts Parallax with the given endpoints and no other flags, and waits for its first scan.
@@ -222,6 +239,12 @@ const (
 func countResponses(t *testing.T, p *parallax.Process, labels ...string) int {
 	t.Helper()
 	return int(harness.SumMetric(t, p, parallax.MajorityResponsesMetric, labels...))
+}
+
+// countVerifyingRequests returns the number of requests that the wait for a majority has sent to the members.
+func countVerifyingRequests(t *testing.T, p *parallax.Process) int {
+	t.Helper()
+	return int(harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.MajorityLabel))
 }
 
 // logResponses logs the results of the wait for a majority. p may be nil.

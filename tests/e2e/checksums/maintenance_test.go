@@ -2,7 +2,6 @@ package checksums
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
@@ -138,24 +137,14 @@ func (s *site) startProxyAndUpdate(t *testing.T, when updateTime) *parallax.Proc
 		return p
 	}
 
-	// The scan needs several seconds for these keys, and then reads damagedKey at its old revision.
-	const numPaddingKeys, paddingSize = 200, 100 << 10
-	for first := 0; first < numPaddingKeys; first += 10 {
-		var puts []clientv3.Op
-		for i := first; i < first+10; i++ {
-			puts = append(puts, clientv3.OpPut(fmt.Sprint("/a/", i), strings.Repeat("v", paddingSize)))
-		}
-		_, err := s.m2.Client().Txn(testContext(t)).Then(puts...).Commit()
-		require.NoError(t, err)
-	}
-	require.NoError(t, s.WaitApplied(t.Context()))
-
+	// The scan reads damagedKey at its old revision, after the update.
+	paddingBytes := s.delayScan(t)
 	p := parallax.StartT(t, parallax.Options{Endpoints: []string{s.m1.ClientURL}})
 	scannedBytes := func() float64 { return harness.SumMetric(t, p, parallax.MemberBytesMetric, parallax.ScanLabel) }
 	require.NoError(t, p.WaitProtected(t.Context()))
 	harness.Eventually(t, "the scan to begin", func() bool { return scannedBytes() > 0 })
 	s.updateAndWaitForWatches(t, p)
-	if scannedBytes() >= float64(len(s.Members)*numPaddingKeys*paddingSize) {
+	if scannedBytes() >= float64(len(s.Members)*paddingBytes) {
 		t.Skip("the scan reached the key before the update")
 	}
 	harness.WaitForCompleteScan(t, p)
