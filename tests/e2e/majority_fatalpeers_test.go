@@ -28,6 +28,9 @@ const (
 	intactPrefix  = "/intact/"
 	numIntactKeys = 1000
 
+	// samplerBatchKeys is the size at which the sampler compares a batch without waiting for more keys.
+	samplerBatchKeys = 128
+
 	// hedgeDelay is the shortest time after which verification asks a second peer.
 	hedgeDelay = 200 * time.Millisecond
 )
@@ -173,13 +176,13 @@ func (e *fatalPeersEnv) inflate(t *testing.T, m *cluster.Member) {
 	})
 }
 
-// startReadingIntactKeys reads a different key every 5 ms, so that the sampler always has a batch
-// that is about to be compared. It returns at a random point in the life of such a batch.
+// startReadingIntactKeys reads a different key every 5 ms. It returns at a random point in the last
+// 100 ms before the sampler's first batch is full, and is compared.
 func startReadingIntactKeys(t *testing.T, p *parallax.Process) (stop func()) {
 	t.Helper()
 	client := harness.Connect(t, p.ClientURL)
 	ctx, cancel := context.WithCancel(t.Context())
-	numWarmUpReads, isWarm := 40+rand.N(20), make(chan struct{})
+	numWarmUpReads, isWarm := samplerBatchKeys-2-rand.N(20), make(chan struct{})
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
 		ticks := time.Tick(5 * time.Millisecond)
