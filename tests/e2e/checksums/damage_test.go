@@ -173,9 +173,11 @@ func (s *site) startProxyAndDamage(t *testing.T, d damage, hasGap bool) *paralla
 	harness.WaitForMembers(t, p, len(s.Members))
 	require.NoError(t, p.WaitProtected(t.Context()))
 
-	// A busy host can make a gap of its own.
-	if isCurrent := hasCurrentChecksum(t, p, neighborKey); isCurrent == hasGap {
-		t.Skipf("got a current checksum: %t, want %t", isCurrent, !hasGap)
+	if hasGap {
+		// Until the watches have delivered a revision after the gap, no checksum at all can confirm a read.
+		s.waitForProtectedEvent(t, p)
+	} else if !hasCurrentChecksum(t, p, neighborKey) {
+		t.Skip("the watches have had a gap, as happens on a busy host")
 	}
 	return p
 }

@@ -1,6 +1,7 @@
 package checksums
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -156,9 +157,16 @@ func (s *site) startProxyAndUpdate(t *testing.T, when updateTime) *parallax.Proc
 func (s *site) updateAndWaitForWatches(t *testing.T, p *parallax.Process) {
 	t.Helper()
 	s.put(t, damagedKey, goodValue)
+	s.waitForProtectedEvent(t, p)
+}
 
+// waitForProtectedEvent writes new keys below prefix, until p's own watches have confirmed one.
+func (s *site) waitForProtectedEvent(t *testing.T, p *parallax.Process) {
+	t.Helper()
 	// An event needs no read on a peer, so it can be protected while a member is down.
-	watch := watchPrefix(testContext(t), t, dial(t, p.ClientURL))
+	ctx, cancel := context.WithCancel(testContext(t))
+	defer cancel()
+	watch := watchPrefix(ctx, t, dial(t, p.ClientURL))
 	protected := countResponses(t, p, protectedLabel)
 	harness.Eventually(t, "a protected event", func() bool {
 		s.put(t, fmt.Sprint(prefix, "later/", time.Now().UnixNano()), "v")
