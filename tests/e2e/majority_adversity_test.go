@@ -180,7 +180,7 @@ func (e *flippedEnv) expectIntactValue(t *testing.T) {
 
 		switch value := string(resp.Responses[0].GetResponseRange().Kvs[0].Value); {
 		case numAttempts == 1 && resp.Header.MemberId != e.local.ID:
-			t.Skipf("%s has no clients, as happens after a slow probe", e.local.Name)
+			harness.SkipUnexposed(t, e.instance, "the member has no clients", e.local)
 		case value == "intact":
 		case time.Since(start) >= proxy.MaxHold || numWithoutSpare() > before:
 			harness.SkipIfStalled(t, stalls, cluster.MinStall)

@@ -120,7 +120,7 @@ func testTieOverData(t *testing.T) {
 	harness.Eventually(t, "a response to be withheld", func() bool {
 		err := put()
 		if err == nil {
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 			t.Fatal("a write that the members apply differently was acknowledged")
 		}
 		return status.Code(err) == codes.Unavailable && majorityOf(t, p).Withheld > 0

@@ -61,7 +61,7 @@ func TestMajority_KeepsStateWhilePauseFileFails(t *testing.T) {
 			// The client retries the withheld read, and reaches a discovered voter after the drain.
 			got := readValue(t, p)
 			if got != correctValue {
-				harness.SkipIfStallVoidedProtection(t, stalls, p)
+				harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 			}
 			require.Equal(t, correctValue, got, "%+v", majorityOf(t, p))
 			require.NotZero(t, majorityOf(t, p).Withheld)

@@ -244,13 +244,13 @@ func (tc *readCase) run(t *testing.T, c *cluster.Cluster, m *cluster.Member) {
 	require.NoError(t, tc.damageRunning(m.DBPath()))
 	harness.AssertNoDivergence(t, p)
 	if resp.Header.MemberId != m.ID {
-		t.Skipf("%s has no clients, as happens after a slow probe", m.Name)
+		harness.SkipUnexposed(t, p, "the member has no clients", m)
 	}
 
 	harness.Eventually(t, "the read to succeed", func() bool {
 		got, err := tc.kind.send(ctx, client, tc)
 		if err == nil && !slices.EqualFunc(got, tc.want, isSameRecord) {
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 			t.Fatalf("the client got wrong data: %.200v; %+v", slices.DeleteFunc(got, tc.isWanted), majorityOf(t, p))
 		}
 		return err == nil || tc.kind.isWrite

@@ -77,9 +77,9 @@ func testWithholdingOnOnlyEndpoint(t *testing.T) {
 		isAbsent := clientv3.Compare(clientv3.ModRevision(skippedKey), "=", 0)
 		if resp, err := client.Txn(ctx).If(isAbsent).Then(clientv3.OpPut(skippedKey, "lost")).Commit(); err == nil {
 			if resp.Header.MemberId != m.ID {
-				t.Skip("the member was drained before the write")
+				harness.SkipUnexposed(t, p, "the member was drained before the write", m)
 			}
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 			t.Fatalf("the client got the divergent member's response, with succeeded=%t", resp.Succeeded)
 		}
 		return majorityOf(t, p).Withheld > 0
@@ -269,13 +269,15 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 	w := tc.startWorkload(t, c, m, instances)
 	waitForOperations(t, w)
 	if numProxiedConns(t, instances[0], m) == 0 {
-		t.Skipf("%s has no clients, as happens after a slow probe", m.Name)
+		harness.SkipUnexposed(t, instances[0], "the member has no clients")
 	}
+	skippedAt := time.Now()
 	skipWrite(t, m)
 	for _, p := range instances {
 		waitForRoutingState(t, p, m, "divergent")
 		harness.Eventually(t, "the member's connections to close", func() bool { return numProxiedConns(t, p, m) == 0 })
 	}
+	untilDrained := cluster.Since(skippedAt)
 	waitForOperations(t, w)
 
 	lines := []string{writesLine(t, instances[0]), writesLine(t, instances[1])}
@@ -288,8 +290,9 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 		want = lostWritesUnknown
 	}
 	for i, line := range lines {
-		if r.Violation != nil || !strings.HasPrefix(line, want) {
-			harness.SkipIfStallVoidedProtection(t, stalls, instances[i])
+		// If the line says that no write was lost, a stall excuses no lost write.
+		if !strings.HasPrefix(line, want) || (r.Violation != nil && r.LostWrites == 0) {
+			harness.SkipIfStallCovered(t, stalls, instances[i], untilDrained)
 		}
 		assert.Regexp(t, "^"+want, line, "the Writes line")
 	}

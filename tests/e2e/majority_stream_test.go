@@ -183,12 +183,12 @@ func (s *podSnapshot) requireNoWrongRecord(
 	harness.Eventually(t, "a response to be withheld", func() bool {
 		got, err := streamPods(t, client, nil)
 		if err := s.checkStream(got, err == nil); err != nil {
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 			t.Fatalf("the client got wrong data: %v; %+v", err, majorityOf(t, p))
 		}
 		wasWithheld := majorityOf(t, p).Withheld > 0
 		if err == nil && !wasWithheld {
-			t.Skip("a healthy member has served the stream, as happens after a slow probe")
+			harness.SkipUnexposed(t, p, "a healthy member has served the stream", c.Members[0])
 		}
 		t.Logf("%d records and error %v; unprotected: %v",
 			len(got), err, parallax.UnprotectedByReason(harness.Metrics(t, p)))

@@ -83,17 +83,6 @@ func waitForDrain(t *testing.T, p *parallax.Process, m *cluster.Member, skippedA
 	t.Logf("detection took %v", finding.ReceivedAt.Sub(skippedAt).Round(time.Millisecond))
 }
 
-// skipIfStallExplainsLoss discards the current attempt of [harness.RepeatIfSkipped] if Parallax has acknowledged a
-// write without a majority, and the members were too slow to give it one.
-func skipIfStallExplainsLoss(t *testing.T, stalls *cluster.StallMonitor, p *parallax.Process) {
-	t.Helper()
-	majority, err := p.Majority(t.Context())
-	require.NoError(t, err)
-	if !majority.UnprotectedWriteAt.IsZero() {
-		harness.SkipIfStalled(t, stalls, failOpenStall)
-	}
-}
-
 // startLoad starts a conditional load, and stops it when the test ends.
 func startLoad(t *testing.T, endpoint string, opts load.ConditionalOptions) *load.Conditional {
 	t.Helper()

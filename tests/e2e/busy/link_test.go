@@ -49,7 +49,7 @@ func TestFullLink_LosesNoWrite(t *testing.T) {
 		neighbor := s.fillLink(t, neighborWritesPerSecond+rand.N(9*neighborWritesPerSecond))
 		if !s.load.IsConnectedTo(t.Context(), s.follower.ID) {
 			s.assertInRotation(t, s.cluster.Members)
-			t.Skipf("%s has no writers, as happens after a slow probe", s.follower.Name)
+			t.Skipf("%s has no writers", s.follower.Name)
 		}
 
 		skippedAt := skipWrite(t, s.follower)
@@ -65,9 +65,7 @@ func TestFullLink_LosesNoWrite(t *testing.T) {
 		}
 
 		t.Log(describeProtection(harness.Metrics(t, s.proxy)))
-		if harm.LostWrites > 0 {
-			skipIfStallExplainsLoss(t, s.stalls, s.proxy)
-		}
+		harness.SkipIfStallCoveredWrites(t, s.stalls, s.proxy, harm.LostWriteTimes...)
 		assert.Zero(t, harm.LostWrites, "lost writes")
 		s.assertInRotation(t, s.cluster.OtherMembers(s.follower))
 	})

@@ -9,11 +9,13 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -64,7 +66,7 @@ func testSkippedWriteWithoutWatches(t *testing.T, obstacle http.HandlerFunc, opt
 	waitForResponses(t, l, 100)
 	t.Logf("before the skipped write: %s", stopwatch.lap())
 	if !l.IsConnectedTo(t.Context(), m.ID) {
-		t.Skipf("the client has left %s, as happens after a slow probe", m.Name)
+		harness.SkipUnexposed(t, p, "the client has left the member")
 	}
 
 	waitForDrain(t, p, m, skipWrite(t, m))
@@ -72,9 +74,7 @@ func testSkippedWriteWithoutWatches(t *testing.T, obstacle http.HandlerFunc, opt
 	harm := finishLoad(t, l)
 
 	t.Log(describeProtection(harness.Metrics(t, p)))
-	if harm.LostWrites > 0 {
-		skipIfStallExplainsLoss(t, stalls, p)
-	}
+	harness.SkipIfStallCoveredWrites(t, stalls, p, harm.LostWriteTimes...)
 	assert.Zero(t, harm.LostWrites, "lost writes")
 }
 
@@ -106,7 +106,7 @@ func TestNoWatch_LosesNoDeletion(t *testing.T) {
 					probes.spring(t)
 				}
 				if !isServedBy(t, d.client, m) {
-					t.Skipf("the client has left %s, as happens after a slow probe", m.Name)
+					harness.SkipUnexposed(t, p, "the client has left the member")
 				}
 
 				waitForDrain(t, p, m, skipWrite(t, m))
@@ -116,11 +116,10 @@ func TestNoWatch_LosesNoDeletion(t *testing.T) {
 				lost := d.findLost(t, c.OtherMembers(m)[0].Client())
 				t.Logf("%d of %d deleted keys still exist", len(lost), len(d.deleted))
 				t.Log(describeProtection(harness.Metrics(t, p)))
-				if len(lost) > 0 {
-					skipIfStallExplainsLoss(t, stalls, p)
-				}
+				// The keys of one range share their period, and count as one response.
+				harness.SkipIfStallCoveredWrites(t, stalls, p, slices.Compact(lost)...)
 				assert.NotEmpty(t, d.deleted, "deleted keys")
-				assert.Empty(t, lost, "keys whose deletion was lost")
+				assert.Empty(t, lost, "lost deletions")
 			})
 		})
 	}
@@ -137,7 +136,12 @@ type deleter struct {
 	modRevision atomic.Int64 // what the client last saw of skippedKey
 
 	mu      sync.Mutex
-	deleted []string // the keys of the acknowledged deletions
+	deleted []deletedKey // by acknowledged deletions
+}
+
+type deletedKey struct {
+	key  string
+	took cluster.Period
 }
 
 func (d *deleter) deleteNext(ctx context.Context, _ int) error {
@@ -147,6 +151,7 @@ func (d *deleter) deleteNext(ctx context.Context, _ int) error {
 	if d.keysPerDeletion > 1 {
 		deletion = clientv3.OpDelete(d.keys.Key(first), clientv3.WithRange(d.keys.Key(end)))
 	}
+	startedAt := time.Now()
 	resp, err := d.client.Txn(ctx).
 		If(clientv3.Compare(clientv3.ModRevision(skippedKey), "=", d.modRevision.Load())).
 		Then(deletion).
@@ -160,17 +165,18 @@ func (d *deleter) deleteNext(ctx context.Context, _ int) error {
 		return nil
 	}
 
+	took := cluster.Since(startedAt)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for i := range int(resp.Responses[0].GetResponseDeleteRange().Deleted) {
-		d.deleted = append(d.deleted, d.keys.Key(first+i))
+		d.deleted = append(d.deleted, deletedKey{d.keys.Key(first + i), took})
 	}
 	return nil
 }
 
-// findLost returns the keys that the reference still has, although their deletion was acknowledged. The deletions
+// findLost returns, for each key that the reference still has, the time of its acknowledged deletion. The deletions
 // must have ended.
-func (d *deleter) findLost(t *testing.T, reference *clientv3.Client) (lost []string) {
+func (d *deleter) findLost(t *testing.T, reference *clientv3.Client) (lost []cluster.Period) {
 	t.Helper()
 	resp, err := reference.Get(t.Context(), d.keys.Prefix, clientv3.WithPrefix(), clientv3.WithKeysOnly())
 	require.NoError(t, err)
@@ -178,9 +184,9 @@ func (d *deleter) findLost(t *testing.T, reference *clientv3.Client) (lost []str
 	for _, kv := range resp.Kvs {
 		exists[string(kv.Key)] = true
 	}
-	for _, key := range d.deleted {
-		if exists[key] {
-			lost = append(lost, key)
+	for _, deleted := range d.deleted {
+		if exists[deleted.key] {
+			lost = append(lost, deleted.took)
 		}
 	}
 	return lost

@@ -81,7 +81,7 @@ func (s *site) assertListIsOnlyCounted(t *testing.T, p *parallax.Process, kv pb.
 	require.Zero(t, countResponses(t, p, `reason="no_spare_voter"`), "responses without a spare voter")
 	numProtected := countResponses(t, p, protectedLabel) - protected
 	if numProtected == 0 {
-		harness.SkipIfStallVoidedProtection(t, stalls, p)
+		harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 	}
 	assert.Equal(t, 1, numProtected, "protected lists")
 }

@@ -221,17 +221,17 @@ func (s *site) requireReadCatchesDamage(t *testing.T, p *parallax.Process, r rea
 
 	kv := pb.NewKVClient(dial(t, p.ClientURL))
 	stalls := harness.MonitorStalls(t, s.Members...)
-	if found := p.Records(); len(found) > 0 {
-		t.Skipf("the damage was found before the read: %s", found[0].Raw)
+	if len(p.Records()) > 0 {
+		harness.SkipUnexposed(t, p, "the damage was found before the read", s.m1)
 	}
 
 	resp, err := r.send(ctx, kv)
 	if err == nil && resp.Header.MemberId != s.m1.ID {
-		t.Skip("the client had left m1 before the read")
+		harness.SkipUnexposed(t, p, "the client had left m1 before the read", s.m1)
 	}
 	// A client can act on the start of a stream that fails later.
 	if got := resp.GetKvs(); err == nil || !isSame(got, want[:min(len(got), len(want))]) {
-		harness.SkipIfStallVoidedProtection(t, stalls, p)
+		harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 		t.Fatalf("the client got m1's wrong records, which end with %v", got[max(0, len(got)-2):])
 	}
 	assertOnlyDrained(t, p, s.m1)

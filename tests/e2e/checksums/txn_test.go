@@ -61,7 +61,7 @@ func TestFailedTxn_IsWithheldIfOnlyDamageFailsIt(t *testing.T) {
 			})
 			if r == defaultProxy && !resp.Succeeded {
 				// The response shows no record, so only a peer's timely answer can reveal the damage.
-				harness.SkipIfStallVoidedProtection(t, stalls, p)
+				harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 			}
 			assert.Equal(t, r == defaultProxy, resp.Succeeded, "the result of the comparisons")
 		})

@@ -127,7 +127,7 @@ func TestManyWatchers_GetNoCorruptPrevKV(t *testing.T) {
 		logResponses(t, p)
 		if numCorrupt > 0 {
 			// The update has replaced the checksum, so only a peer's timely answer can reveal the damage.
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 		}
 		require.Zero(t, numCorrupt, "watchers that got the corrupt prev_kv")
 		assertOnlyDrained(t, p, s.m1)

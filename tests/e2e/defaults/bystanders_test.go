@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -57,12 +58,14 @@ func testSparesClientsWithCorrectData(t *testing.T) {
 		startRecipes(name+"/on-healthy", connectTo(t, p.ClientURL, healthy))
 	}
 
+	skippedAt := time.Now()
 	skipWrite(t, m)
 	keepWriting(t, healthy, "/unrelated", 10)
 	for name, p := range proxies {
 		waitForDrain(t, p)
 		startRecipes(name+"/after-drain", harness.Connect(t, p.ClientURL))
 	}
+	untilDrained := cluster.Since(skippedAt)
 	for _, p := range proxies {
 		harness.Eventually(t, "any reset to have ended its watches", func() bool {
 			drain := harness.StatusReport(t, p).Incident.Drain
@@ -77,8 +80,8 @@ func testSparesClientsWithCorrectData(t *testing.T) {
 		}
 	}
 	if len(errs) > 0 {
-		harness.SkipIfStallVoidedProtection(t, stalls, local)
-		harness.SkipIfStallVoidedProtection(t, stalls, exposed)
+		harness.SkipIfStallCovered(t, stalls, local, untilDrained)
+		harness.SkipIfStallCovered(t, stalls, exposed, untilDrained)
 	}
 	require.NoError(t, errors.Join(errs...))
 }

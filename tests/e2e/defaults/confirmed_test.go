@@ -137,10 +137,10 @@ func (e *pollEnv) requireDamageIsWithheld(t *testing.T, want string) {
 
 	got := valuesOf(resp)[polledKey]
 	if got != want {
-		harness.SkipIfStallVoidedProtection(t, stalls, e.proxy)
+		harness.SkipIfStallCovered(t, stalls, e.proxy, harness.JustNow())
 	}
 	require.Equal(t, want, got)
 	if harness.StatusReport(t, e.proxy).Monitoring.Clients.Majority.Withheld == 0 {
-		t.Skip("the client had left the member before the read, as happens after a sample or a slow probe")
+		harness.SkipUnexposed(t, e.proxy, "the client had left the member before the read", e.member)
 	}
 }

@@ -43,11 +43,13 @@ func testSkippedWriteUnderLoad(t *testing.T) {
 	l := startLoad(t, p, healthy.Client(), load.ConditionalOptions{Clients: 20, WritesPerSecond: 2000})
 	waitForResponses(t, l, 200)
 	if !l.IsConnectedTo(testContext(t), m.ID) {
-		t.Skipf("%s has no writers, as happens after a slow probe", m.Name)
+		harness.SkipUnexposed(t, p, "the member has no writers")
 	}
 
+	skippedAt := time.Now()
 	skipWrite(t, m)
 	waitForDrain(t, p)
+	untilDrained := cluster.Since(skippedAt)
 	waitForResponses(t, l, 200)
 	harm := finishLoad(t, l)
 
@@ -57,8 +59,9 @@ func testSkippedWriteUnderLoad(t *testing.T) {
 	want, err := healthy.Client().Get(t.Context(), prefix, clientv3.WithPrefix(), clientv3.WithRev(got.revision))
 	require.NoError(t, err)
 
-	if harm.LostWrites > 0 || !assert.ObjectsAreEqual(valuesOf(want), got.values) {
-		harness.SkipIfStallVoidedProtection(t, stalls, p)
+	harness.SkipIfStallCoveredWrites(t, stalls, p, harm.LostWriteTimes...)
+	if harm.LostWrites == 0 && !assert.ObjectsAreEqual(valuesOf(want), got.values) {
+		harness.SkipIfStallCovered(t, stalls, p, untilDrained)
 	}
 	assert.Zero(t, harm.LostWrites, "lost writes")
 	assert.Equal(t, valuesOf(want), got.values, "the cache")
@@ -80,14 +83,14 @@ func TestSkippedWrite_OldValueIsWithheld(t *testing.T) {
 		skipWrite(t, m)
 		require.Len(t, (<-watch).Events, 1)
 		if countEvents(p, divergencelog.Drained) > 0 {
-			t.Skip("the member was drained before the read")
+			harness.SkipUnexposed(t, p, "the member was drained before the read", m)
 		}
 
 		resp, err := reader.Get(ctx, skippedKey) // the client retries a withheld read
 		require.NoError(t, err)
 		got := valuesOf(resp)[skippedKey]
 		if got != "new" {
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 		}
 		assert.Equal(t, "new", got)
 	})
@@ -167,12 +170,14 @@ func TestCorruptValue_StaysHiddenAcrossRestart(t *testing.T) {
 		}
 
 		stalls := harness.MonitorStalls(t, c.Members...)
+		startedAt := time.Now()
 		p = parallax.StartT(t, opts)
 		waitForDrain(t, p)
+		untilDrained := cluster.Since(startedAt)
 		target := numCorrect.Load() + 50
 		harness.Eventually(t, "reads after the drain", func() bool { return numCorrect.Load() >= target })
 		if numWrong.Load() > 0 {
-			harness.SkipIfStallVoidedProtection(t, stalls, p)
+			harness.SkipIfStallCovered(t, stalls, p, untilDrained)
 		}
 		assert.Zero(t, numWrong.Load(), "reads that returned the corrupt value")
 	})

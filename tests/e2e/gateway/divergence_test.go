@@ -14,6 +14,7 @@ import (
 
 	"github.com/etcd-parallax/parallax/internal/report"
 	"github.com/etcd-parallax/parallax/internal/testutil"
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/fault"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 	"github.com/etcd-parallax/parallax/tests/framework/load"
@@ -49,7 +50,7 @@ func testSkippedWrite(t *testing.T, proto protocol) {
 		c, key := s.newClient(t, p.ClientURL, proto), fmt.Sprint(prefix, i)
 		var modRevision int64
 		traffic.Go(time.Millisecond, func(ctx context.Context, n int) error {
-			value := fmt.Sprintf("write %d of client %d", n, i)
+			value, startedAt := fmt.Sprintf("write %d of client %d", n, i), time.Now()
 			resp, err := c.txn(ctx, &pb.TxnRequest{
 				Compare: ifModRevision(key, modRevision), Success: ops(putOp(key, value)), Failure: ops(getOp(key, 0)),
 			})
@@ -57,7 +58,7 @@ func testSkippedWrite(t *testing.T, proto protocol) {
 				return err
 			}
 			if resp.Succeeded {
-				acknowledged.Store(value, true)
+				acknowledged.Store(value, cluster.Since(startedAt))
 				modRevision = resp.Header.Revision
 			} else if kvs := resp.Responses[0].GetResponseRange().Kvs; len(kvs) > 0 {
 				modRevision = kvs[0].ModRevision
@@ -72,19 +73,18 @@ func testSkippedWrite(t *testing.T, proto protocol) {
 	traffic.Finish()
 
 	written := s.valuesEverWritten(t)
-	var numAcknowledged, numLost int
-	for value := range acknowledged.Range {
+	var numAcknowledged int
+	var lost []cluster.Period
+	for value, took := range acknowledged.Range {
 		numAcknowledged++
 		if !written[value.(string)] {
-			numLost++
+			lost = append(lost, took.(cluster.Period))
 		}
 	}
 	t.Logf("%d of %d acknowledged writes were lost, and %d requests failed",
-		numLost, numAcknowledged, traffic.Failed.Load())
-	if numLost > 0 {
-		harness.SkipIfStallVoidedProtection(t, stalls, p)
-	}
-	assert.Zero(t, numLost, "lost writes")
+		len(lost), numAcknowledged, traffic.Failed.Load())
+	harness.SkipIfStallCoveredWrites(t, stalls, p, lost...)
+	assert.Empty(t, lost, "lost writes")
 	assert.Positive(t, numAcknowledged, "acknowledged writes")
 }
 
@@ -175,7 +175,7 @@ func testCorruptValue(t *testing.T, proto protocol) {
 					return err == nil
 				})
 				if string(got) != correct {
-					harness.SkipIfStallVoidedProtection(t, stalls, p)
+					harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
 				}
 				require.Equal(t, correct, string(got))
 				harness.Eventually(t, "the damaged member to be drained", func() bool {

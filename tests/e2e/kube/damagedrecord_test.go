@@ -49,7 +49,7 @@ func TestMemberDown_APIServerReadsNoCorruptRecord(t *testing.T) {
 			return r.Decode().Type == divergencelog.Drained
 		})
 		if err != nil && e.numWithheld(t) == 0 && e.numConns(t, e.peer) > 0 {
-			t.Skip("kube-apiserver read from the peer in the first place, as happens after a slow probe")
+			harness.SkipUnexposed(t, e.Parallax, "kube-apiserver read from the peer in the first place", e.local)
 		}
 		require.NoError(t, err)
 		assert.Equal(t, e.local.Name, drain.Decode().Member)

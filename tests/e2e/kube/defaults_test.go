@@ -13,6 +13,7 @@ import (
 	"reflect"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -42,7 +43,9 @@ func TestDefaults_PatchesAfterSkippedWriteMatchMajority(t *testing.T) {
 		stalls := harness.MonitorStalls(t, e.Cluster.Members...)
 
 		require.NoError(t, fault.ReproduceIssue18667(ctx, divergent.Client(), "/read", "/skipped", "v"))
+		startedAt := time.Now()
 		e.addEntries(t, "patched", "first-patch", "second-patch")
+		patches := cluster.Since(startedAt)
 		_, err := e.Parallax.WaitRecord(withRecoveryTimeout(t), func(r parallax.Record) bool {
 			return r.Decode().Type == divergencelog.Drained && r.Decode().Member == divergent.Name
 		})
@@ -54,7 +57,7 @@ func TestDefaults_PatchesAfterSkippedWriteMatchMajority(t *testing.T) {
 		want.Metadata.ResourceVersion = fmt.Sprint(stored.Kvs[0].ModRevision)
 		for entry := range want.Data {
 			if !bytes.Contains(stored.Kvs[0].Value, []byte(entry)) {
-				harness.SkipIfStallVoidedProtection(t, stalls, e.Parallax)
+				harness.SkipIfStallCoveredWrites(t, stalls, e.Parallax, patches)
 				t.Errorf("the majority lacks the acknowledged %s", entry)
 			}
 		}

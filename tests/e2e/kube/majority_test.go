@@ -86,11 +86,11 @@ func testMajorityPrevents(t *testing.T, harm string, count func(*majorityEnv, *t
 	t.Run("protected", func(t *testing.T) {
 		harness.RepeatIfSkipped(t, func(t *testing.T) {
 			e := startMajorityEnv(t, true)
-			stalls := harness.MonitorStalls(t, e.Cluster.Members...)
+			stalls, startedAt := harness.MonitorStalls(t, e.Cluster.Members...), time.Now()
 			n := count(e, t)
 			t.Logf("%d %s", n, harm)
 			if n > 0 {
-				harness.SkipIfStallVoidedProtection(t, stalls, e.Parallax)
+				harness.SkipIfStallCovered(t, stalls, e.Parallax, cluster.Since(startedAt))
 				t.Errorf("want no %s", harm)
 			}
 		})
@@ -145,7 +145,7 @@ func startMajorityEnv(t *testing.T, waitsForMajority bool) *majorityEnv {
 func (e *majorityEnv) skipWrite(t *testing.T, key, value string) {
 	t.Helper()
 	if e.numConns(t, e.local) == 0 {
-		t.Skipf("%s has no clients, as happens after a stall", e.local.Name)
+		harness.SkipUnexposed(t, e.Parallax, "the member has no clients")
 	}
 	require.NoError(t, fault.ReproduceIssue18667(t.Context(), e.local.Client(), "/read", key, value))
 }

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -49,7 +50,7 @@ func testAPIServerOnDamagedMember(t *testing.T) {
 			fault.DeleteKey(db, lostNodeKey),
 			fault.AddPhantomKey(db, "/phantom", "v"))
 	})
-	stalls := harness.MonitorStalls(t, env.Cluster.Members...)
+	stalls, startedAt := harness.MonitorStalls(t, env.Cluster.Members...), time.Now()
 	// Without a scan, the test need not have a database that is large enough to outlast the start.
 	proxy, plane := startNodeAtOnce(t, env, damaged, "--scan-interval=0")
 	ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
@@ -62,6 +63,7 @@ func testAPIServerOnDamagedMember(t *testing.T) {
 	var settings object
 	_, err = plane.sendWithRetry(ctx, http.MethodGet, configMapsPath+"/settings?resourceVersion=0", nil, &settings)
 	require.NoError(t, err)
+	cacheFill := cluster.Since(startedAt)
 	settings["metadata"].(object)["labels"] = object{"added": "true"}
 	_, err = plane.sendWithRetry(ctx, http.MethodPut, configMapsPath+"/settings", settings, nil)
 	require.NoError(t, err)
@@ -73,7 +75,7 @@ func testAPIServerOnDamagedMember(t *testing.T) {
 	t.Logf("%d responses protected, %d withheld; unprotected: %v",
 		got.Protected, got.Withheld, parallax.UnprotectedByReason(harness.Metrics(t, proxy.Parallax)))
 	if value := string(stored.Kvs[0].Value); nodeStatus != http.StatusOK || !strings.Contains(value, rightSetting) {
-		harness.SkipIfStallVoidedProtection(t, stalls, proxy.Parallax)
+		harness.SkipIfStallCovered(t, stalls, proxy.Parallax, cacheFill)
 		t.Fatalf("got status %d for the Node, and a healthy member stores %q", nodeStatus, value)
 	}
 	_, err = proxy.Parallax.WaitRecord(ctx, func(r parallax.Record) bool {

@@ -42,7 +42,7 @@ func TestMajority_StreamFillsCacheWithoutDamagedObject(t *testing.T) {
 		harness.EditDB(t, env.Cluster, damaged, func(db string) error {
 			return fault.ChangeValue(db, settingsKey, storedSettings(t, wrongSetting))
 		})
-		stalls := harness.MonitorStalls(t, env.Cluster.Members...)
+		stalls, startedAt := harness.MonitorStalls(t, env.Cluster.Members...), time.Now()
 		proxy, plane := startNodeAtOnce(t, env, damaged, "--scan-interval=0")
 		ctx, cancel := context.WithTimeout(t.Context(), recoveryTimeout)
 		defer cancel()
@@ -53,6 +53,7 @@ func TestMajority_StreamFillsCacheWithoutDamagedObject(t *testing.T) {
 		_, err = plane.sendWithRetry(ctx, http.MethodGet, cachedSettingsPath, nil, &cached)
 		require.NoError(t, err)
 		require.Len(t, cached.Items, 1)
+		cacheFill := cluster.Since(startedAt)
 		requireStreamedConfigMaps(t, plane)
 
 		status, err := proxy.Parallax.Majority(ctx)
@@ -61,7 +62,7 @@ func TestMajority_StreamFillsCacheWithoutDamagedObject(t *testing.T) {
 			status.Protected, status.Withheld, parallax.UnprotectedByReason(harness.Metrics(t, proxy.Parallax)))
 		// A cache can also be right because it was filled again after the damage had been relayed.
 		if got := cached.Items[0].Data.Config; got != rightSetting || status.Withheld == 0 {
-			harness.SkipIfStallVoidedProtection(t, stalls, proxy.Parallax)
+			harness.SkipIfStallCovered(t, stalls, proxy.Parallax, cacheFill)
 			t.Fatalf("the cache has %q, and %d responses were withheld", got, status.Withheld)
 		}
 		reported, _, err := proxy.Parallax.WaitDivergentKey(ctx, settingsKey)
@@ -87,7 +88,7 @@ func TestMajority_VerifiesCacheFill(t *testing.T) {
 			Flags:     []string{"--failover-to-discovered"},
 		})
 		require.NoError(t, proxy.Parallax.WaitProtected(t.Context()))
-		stalls := harness.MonitorStalls(t, env.Cluster.Members...)
+		stalls, startedAt := harness.MonitorStalls(t, env.Cluster.Members...), time.Now()
 		plane := startControlPlane(t, append(storageFlags(env.Cluster, local.ClientURL),
 			"--etcd-servers-overrides=/configmaps#"+proxy.clientURL))
 
@@ -95,6 +96,7 @@ func TestMajority_VerifiesCacheFill(t *testing.T) {
 		defer cancel()
 		_, err := plane.sendWithRetry(ctx, http.MethodGet, cachedSettingsPath, nil, new(object))
 		require.NoError(t, err)
+		cacheFill := cluster.Since(startedAt)
 		requireStreamedConfigMaps(t, plane)
 
 		status, err := proxy.Parallax.Majority(ctx)
@@ -104,7 +106,7 @@ func TestMajority_VerifiesCacheFill(t *testing.T) {
 			percent, status.Protected, parallax.UnprotectedByReason(harness.Metrics(t, proxy.Parallax)))
 		require.Greater(t, status.Protected+status.Unprotected, int64(numConfigMaps*configMapBytes/maxMessageBytes))
 		if percent < 95 {
-			harness.SkipIfStallVoidedProtection(t, stalls, proxy.Parallax)
+			harness.SkipIfStallCovered(t, stalls, proxy.Parallax, cacheFill)
 			t.Fatal("want at least 95%")
 		}
 	})

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -18,6 +19,12 @@ const (
 	MinStall = 250 * time.Millisecond
 )
 
+// A Period is the time that a stall or a request has taken.
+type Period struct{ From, To time.Time }
+
+// Since returns the period from a time until now.
+func Since(from time.Time) Period { return Period{from, time.Now()} }
+
 // A StallMonitor tells whether the host has been too slow for Parallax's timeouts, without asking
 // Parallax. It keeps sending linearizable reads directly to the members, and so notices a lack of
 // CPU time, a slow disk and an election. A member that is down does not count as stalled, because
@@ -28,7 +35,7 @@ type StallMonitor struct {
 
 	mu         sync.Mutex
 	lastReadAt map[*Member]time.Time
-	longestGap time.Duration
+	ended      []Period // the stalls that are over
 }
 
 // MonitorStalls starts to monitor the given members. Leave out any member that the test stalls on
@@ -59,23 +66,29 @@ func MonitorStalls(ctx context.Context, members ...*Member) (*StallMonitor, erro
 func (s *StallMonitor) recordRead(m *Member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if last, ok := s.lastReadAt[m]; ok {
-		s.longestGap = max(s.longestGap, time.Since(last))
+	if last, ok := s.lastReadAt[m]; ok && time.Since(last) >= MinStall {
+		s.ended = append(s.ended, Since(last))
 	}
 	s.lastReadAt[m] = time.Now()
 }
 
 // Longest returns the longest stall so far, including a stall that has not ended. It returns zero
 // if no member has been silent for [MinStall].
-func (s *StallMonitor) Longest() time.Duration {
+func (s *StallMonitor) Longest() time.Duration { return s.LongestDuring(Since(time.Time{})) }
+
+// LongestDuring is like Longest for the stalls that overlap a period.
+func (s *StallMonitor) LongestDuring(p Period) (longest time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	longest := s.longestGap
+	stalls := slices.Clone(s.ended)
 	for _, last := range s.lastReadAt {
-		longest = max(longest, time.Since(last))
+		stalls = append(stalls, Since(last))
 	}
-	if longest < MinStall {
-		return 0
+
+	for _, stall := range stalls {
+		if d := stall.To.Sub(stall.From); d >= MinStall && !stall.From.After(p.To) && !stall.To.Before(p.From) {
+			longest = max(longest, d)
+		}
 	}
 	return longest
 }

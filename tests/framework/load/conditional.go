@@ -16,6 +16,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
+
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 )
 
 // writesPerCreation sets how often a write creates a new key instead of updating an existing key:
@@ -112,7 +114,7 @@ type Conditional struct {
 
 	// mu guards the fields below while the traffic is running, and leases during setUp.
 	mu           sync.Mutex
-	acknowledged []string // the values written, which are unique
+	acknowledged []acknowledgedWrite
 	lists        []listResult
 	numResponses int
 	lastServed   map[uint64]Exchange // by member ID
@@ -285,7 +287,7 @@ func (c *Conditional) write(ctx context.Context, n int) error {
 	c.recordResponseLocked(resp.Header, startedAt)
 	if resp.Succeeded {
 		w.modRevision = resp.Header.Revision
-		c.acknowledged = append(c.acknowledged, value)
+		c.acknowledged = append(c.acknowledged, acknowledgedWrite{value, cluster.Since(startedAt)})
 		return nil
 	}
 

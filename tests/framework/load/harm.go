@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -19,6 +20,8 @@ const lastKey = "end"
 type Harm struct {
 	Writes     int // acknowledged writes, not counting failed comparisons
 	LostWrites int // acknowledged writes that the reference never applied
+	// LostWriteTimes has the time from the request to the response of each lost write.
+	LostWriteTimes []cluster.Period
 
 	Reads      int // successful lists, not counting cache reloads
 	WrongReads int // lists whose keys or values differ from the reference
@@ -75,7 +78,8 @@ func (c *Conditional) Finish(ctx context.Context) (Harm, error) {
 		return Harm{}, err
 	}
 
-	harm.Writes, harm.LostWrites = len(c.acknowledged), c.history.countLost(c.acknowledged)
+	harm.LostWriteTimes = c.history.findLost(c.acknowledged)
+	harm.Writes, harm.LostWrites = len(c.acknowledged), len(harm.LostWriteTimes)
 	harm.Reads, harm.WrongReads = len(c.lists), c.history.countWrong(c.lists)
 	harm.FailedRequests, harm.FirstError = int(c.traffic.Failed.Load()), c.traffic.Err()
 	harm.LastServed = c.lastServed

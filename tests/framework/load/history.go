@@ -11,6 +11,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/wait"
 )
 
@@ -108,16 +109,22 @@ func (h *history) currentValues() map[string]string {
 	return maps.Clone(h.current.values)
 }
 
-// countLost returns how many of the values never appeared on the reference.
-func (h *history) countLost(values []string) (n int) {
+// An acknowledgedWrite has a value that no other write has.
+type acknowledgedWrite struct {
+	value string
+	took  cluster.Period
+}
+
+// findLost returns the times of the writes whose values never appeared on the reference.
+func (h *history) findLost(writes []acknowledgedWrite) (lost []cluster.Period) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for _, value := range values {
-		if !h.written[value] {
-			n++
+	for _, w := range writes {
+		if !h.written[w.value] {
+			lost = append(lost, w.took)
 		}
 	}
-	return n
+	return lost
 }
 
 // countWrong returns how many of the lists differ from the reference's state at their revision.
