@@ -200,8 +200,9 @@ func (t *trial) measureLoad(ctx context.Context, r *route, result figures, send 
 	return errors.Join(beforeErr, sendErr, afterErr, waitForProfile())
 }
 
+// warmUpTime is long enough for the sampler to have compared the keys of the setup.
 func (t *trial) warmUpTime(r *route) time.Duration {
-	return unlessQuick(t.bench, max(time.Until(r.settledAt), 400*time.Millisecond), 0)
+	return unlessQuick(t.bench, max(time.Until(r.settledAt), 1200*time.Millisecond), 0)
 }
 
 // addCPU calls run, and records in result the CPU usage of the members and of the proxies in pids,
