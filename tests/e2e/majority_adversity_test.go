@@ -4,7 +4,6 @@ package e2e
 // They are not parallel, because responses are unprotected if other tests delay the members.
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"sync"
@@ -42,7 +41,8 @@ func TestMajorityAdversity_ProtectionReturnsAfterPeerCrashes(t *testing.T) {
 			e.crashPeerDuringReads(t, numberedKey("/intact/", i+1))
 			e.waitForProtectedGet(t)
 		}
-		if !bytes.Contains(e.instance.Log(), []byte("a member disconnected during a read")) {
+		const broken = `code="Unavailable"`
+		if harness.SumMetric(t, e.instance, parallax.MemberRequestsMetric, parallax.MajorityLabel, broken) == 0 {
 			t.Skip("all reads had timed out before the crashes")
 		}
 		e.expectIntactValue(t)

@@ -178,7 +178,7 @@ func TestFatalRead_ScanResumesAfterOrdinaryCrash(t *testing.T) {
 		require.NoError(t, m.Start(t.Context()))
 
 		harness.Eventually(t, "the scan to finish", func() bool { return hasVerifiedAllKeys(t, p) })
-		if !strings.Contains(string(p.Log()), "disconnected while reading") {
+		if harness.SumMetric(t, p, parallax.MemberRequestsMetric, parallax.ScanLabel, `code="Unavailable"`) == 0 {
 			t.Skip("no read was in flight when the member died")
 		}
 	})
