@@ -122,6 +122,13 @@ func TestBuild_JudgesClientSafety(t *testing.T) {
 		"gRPC client of an HTTP load balancer": {
 			func(f *fixture) { f.offerOnlyHTTP(roster.GRPC) }, report.SafetyNotServed,
 		},
+		"both kinds of client while the members refuse the probes": {func(f *fixture) {
+			f.Members = nil
+			f.Proxy.Clients = []roster.Client{
+				{ID: roster.ID{Protocol: roster.HTTP}, Responses: roster.Counts{Unprotected: 1}},
+				{ID: roster.ID{Protocol: roster.GRPC}},
+			}
+		}, report.SafetyDegraded},
 		"wait inactive": {
 			func(f *fixture) { f.Proxy.Majority = &MajorityState{Status: established} }, report.SafetyDegraded,
 		},
