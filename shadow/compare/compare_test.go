@@ -361,7 +361,7 @@ func TestCompareAtIndex_ReadsEachMemberAtItsOwnRevision(t *testing.T) {
 				assert.Equal(t, divergence.Divergent, res.Verdict, "%+v", res)
 				require.Len(t, res.Differences, 1)
 				assert.Equal(t, int64(11), res.Differences[0].Revision)
-				assert.Equal(t, int64(1), res.Skew)
+				assert.Equal(t, revisions, res.MemberRevisions)
 			})
 		})
 	}

@@ -53,7 +53,7 @@ func (a agreement) followedBy(revision int64) agreement {
 }
 
 // maxEventsUnderLock is the size of the largest change that goes into the checksums before its responses are released.
-// Deleting 500,000 keys would otherwise hold up all clients for a third of a second.
+// A deletion of 100,000 keys would otherwise hold up all clients for tens of milliseconds.
 const maxEventsUnderLock = 1000
 
 // rememberChange records a change that a majority has made.
@@ -118,7 +118,12 @@ func (w *Watcher) RememberPage(page compare.Result, requestedAt time.Time) {
 		}
 	}
 	// A revision that is too high would let the page's records pass for newer than a later change.
-	revision := page.Range.Revision - page.Skew
+	revision := page.Range.Revision
+	for id, read := range page.MemberRevisions {
+		if s.hasVote(id) {
+			revision = min(revision, read.Revision)
+		}
+	}
 	w.checksums.AddPage(checksum.Page{RequestedAt: requestedAt, Revision: revision, Records: records})
 }
 

@@ -13,6 +13,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/etcd-parallax/parallax/cluster"
 	"github.com/etcd-parallax/parallax/shadow/compare"
 	"github.com/etcd-parallax/parallax/shadow/majority/checksum"
 )
@@ -152,24 +153,45 @@ func TestChecksums_ConfirmNothingAfterPossibleRestore(t *testing.T) {
 	})
 }
 
-// While m1 is ahead of the majority, a page bears m1's revision.
-func TestChecksums_KeepChangeAfterSkewedPage(t *testing.T) {
+// rememberSkewedPage passes on a page with one record, for which m1 was read at another revision than its peers.
+func (f *fixture) rememberSkewedPage(kv *mvccpb.KeyValue, ofM1, ofPeers int64) {
+	page := compare.Result{
+		Range:           compare.Range{Revision: max(ofM1, ofPeers)},
+		MemberRevisions: cluster.RevisionsAtIndex{f.m1.ID: {Revision: ofM1}},
+	}
+	page.MemberRevisions[f.m2.ID] = cluster.ConnRevision{Revision: ofPeers}
+	page.MemberRevisions[f.m3.ID] = cluster.ConnRevision{Revision: ofPeers}
+
+	kvs := []compare.KV{{
+		Key: kv.Key, Value: kv.Value,
+		CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version,
+	}}
+	for _, m := range f.etcd.Members() {
+		page.Responses = append(page.Responses, compare.Response{MemberID: m.ID, Status: compare.OK, KVs: kvs})
+	}
+	f.RememberPage(page, time.Now())
+}
+
+func TestChecksums_KeepChangeAfterPageOfMemberThatIsAhead(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		f.storeRememberedKeys()
 		old := f.recordsOf(get("k1"))[0]
 		f.write(putOp("k1"))
 		revision := f.latest.Load().remembered.reached
 
-		page := compare.Result{Range: compare.Range{Revision: revision + 4}, Skew: 5}
-		kvs := []compare.KV{{
-			Key: old.Key, Value: old.Value,
-			CreateRevision: old.CreateRevision, ModRevision: old.ModRevision, Version: old.Version,
-		}}
-		for _, m := range f.etcd.Members() {
-			page.Responses = append(page.Responses, compare.Response{MemberID: m.ID, Status: compare.OK, KVs: kvs})
-		}
-		f.RememberPage(page, time.Now())
+		f.rememberSkewedPage(old, revision+4, revision-1)
 		assert.Equal(f.t, checksum.Fails, f.checksums.Check(sumOf(old), revision))
+	})
+}
+
+func TestChecksums_BecomeCurrentAlthoughDrainedMemberIsBehind(t *testing.T) {
+	simulate(t, func(f *fixture) {
+		f.storeOldKeys()
+		kv, s := f.recordsOf(get("k1"))[0], f.latest.Load()
+		f.update(func(next *watchState) { next.avoided = ids{f.m1.ID} })
+
+		f.rememberSkewedPage(kv, s.remembered.reached-3, s.remembered.reached)
+		assert.True(f.t, f.checksums.Confirms(sumOf(kv), s.remembered.reached, s.remembered.after))
 	})
 }
 
