@@ -118,9 +118,10 @@ func testTieOverData(t *testing.T) {
 		return err
 	}
 	harness.Eventually(t, "a response to be withheld", func() bool {
+		startedAt := time.Now()
 		err := put()
 		if err == nil {
-			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
+			harness.SkipIfStallCoveredWrites(t, stalls, p, cluster.Since(startedAt))
 			t.Fatal("a write that the members apply differently was acknowledged")
 		}
 		return status.Code(err) == codes.Unavailable && majorityOf(t, p).Withheld > 0

@@ -74,12 +74,12 @@ func testWithholdingOnOnlyEndpoint(t *testing.T) {
 	harness.Eventually(t, "the response to be withheld", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), harness.RequestTimeout)
 		defer cancel()
-		isAbsent := clientv3.Compare(clientv3.ModRevision(skippedKey), "=", 0)
+		isAbsent, startedAt := clientv3.Compare(clientv3.ModRevision(skippedKey), "=", 0), time.Now()
 		if resp, err := client.Txn(ctx).If(isAbsent).Then(clientv3.OpPut(skippedKey, "lost")).Commit(); err == nil {
 			if resp.Header.MemberId != m.ID {
 				harness.SkipUnexposed(t, p, "the member was drained before the write", m)
 			}
-			harness.SkipIfStallCovered(t, stalls, p, harness.JustNow())
+			harness.SkipIfStallCoveredWrites(t, stalls, p, cluster.Since(startedAt))
 			t.Fatalf("the client got the divergent member's response, with succeeded=%t", resp.Succeeded)
 		}
 		return majorityOf(t, p).Withheld > 0

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"path"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -90,7 +91,9 @@ func testMajorityPrevents(t *testing.T, harm string, count func(*majorityEnv, *t
 			n := count(e, t)
 			t.Logf("%d %s", n, harm)
 			if n > 0 {
-				harness.SkipIfStallCovered(t, stalls, e.Parallax, cluster.Since(startedAt))
+				// kube-apiserver does not show when etcd answered it.
+				periods := slices.Repeat([]cluster.Period{cluster.Since(startedAt)}, n)
+				harness.SkipIfStallCovered(t, stalls, e.Parallax, periods...)
 				t.Errorf("want no %s", harm)
 			}
 		})

@@ -36,8 +36,8 @@ func SkipIfStalled(t testing.TB, stalls *cluster.StallMonitor, minStall time.Dur
 	}
 }
 
-// aftermath is how long after a stall Parallax may still fail open, until its next probe of the peers is answered.
-const aftermath = time.Second
+// aftermath is how long Parallax may still fail open after a stall, if it has found the peers overloaded.
+const aftermath = 3 * time.Second
 
 // JustNow is the period of a response that the caller has just received.
 func JustNow() cluster.Period { return cluster.Since(time.Now()) }
@@ -47,13 +47,23 @@ func JustNow() cluster.Period { return cluster.Since(time.Now()) }
 // least as many responses as unprotected, for a reason that a stall can cause.
 func SkipIfStallCovered(t testing.TB, stalls *cluster.StallMonitor, p *parallax.Process, wrong ...cluster.Period) {
 	t.Helper()
+	skipIfCovered(t, stalls, p, wrong, "silence", "unavailable", "slow", "no_spare_voter")
+}
+
+func skipIfCovered(
+	t testing.TB, stalls *cluster.StallMonitor, p *parallax.Process, wrong []cluster.Period, reasons ...string,
+) {
+	t.Helper()
 	counts := parallax.UnprotectedByReason(Metrics(t, p))
 	t.Logf("%d wrong responses; unprotected responses: %v", len(wrong), counts)
 	isUncovered := func(response cluster.Period) bool {
 		return stalls.LongestDuring(cluster.Period{From: response.From.Add(-aftermath), To: response.To}) == 0
 	}
 
-	numExcused := counts["silence"] + counts["unavailable"] + counts["slow"] + counts["no_spare_voter"]
+	numExcused := 0
+	for _, reason := range reasons {
+		numExcused += counts[reason]
+	}
 	if len(wrong) > 0 && len(wrong) <= numExcused && !slices.ContainsFunc(wrong, isUncovered) {
 		t.Skipf("a stall covered each wrong response; the longest took %v", stalls.Longest())
 	}
@@ -72,7 +82,7 @@ func SkipIfStallCoveredWrites(t testing.TB, stalls *cluster.StallMonitor, p *par
 	// The status rounds its times down to the millisecond.
 	unprotectedAt := majority.UnprotectedWriteAt.Add(time.Millisecond)
 	if !slices.ContainsFunc(lost, func(write cluster.Period) bool { return write.From.After(unprotectedAt) }) {
-		SkipIfStallCovered(t, stalls, p, lost...)
+		skipIfCovered(t, stalls, p, lost, "silence", "unavailable") // the other reasons concern only records
 	}
 }
 
