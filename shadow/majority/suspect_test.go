@@ -12,6 +12,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/etcd-parallax/parallax/cluster/quorum"
+	"github.com/etcd-parallax/parallax/shadow/divergence"
 	"github.com/etcd-parallax/parallax/shadow/majority/checksum"
 	"github.com/etcd-parallax/parallax/shadow/majority/claim"
 	"github.com/etcd-parallax/parallax/shadow/simtest"
@@ -255,4 +257,23 @@ func TestChecksums_WithholdNoLongListIfAllAreStale(t *testing.T) {
 		}
 		assert.Equal(f.t, unprotected, f.relay(list))
 	})
+}
+
+// A member that has skipped a write still has the remembered record, which must not count in its favor.
+func TestRemembered_NamesMemberOnlyIfOthersFailChecksum(t *testing.T) {
+	record := func(modRevision int64, value string) *divergence.KV {
+		return &divergence.KV{Key: []byte("k"), Value: []byte(value), CreateRevision: 5, ModRevision: modRevision}
+	}
+	var w Watcher
+	w.checksums.Put(sumOfCompared(record(5, "agreed")))
+	rememberedAgainst := func(other *divergence.KV) []quorum.MemberID {
+		return w.Remembered(divergence.Finding{Revision: 6, Groups: []divergence.Group{
+			{Members: []quorum.MemberID{1}, State: divergence.State{KV: record(5, "agreed")}},
+			{Members: []quorum.MemberID{2}, State: divergence.State{KV: other}},
+		}})
+	}
+
+	assert.Equal(t, []quorum.MemberID{1}, rememberedAgainst(record(5, "corrupt")))
+	assert.Empty(t, rememberedAgainst(record(6, "newer")))
+	assert.Empty(t, rememberedAgainst(nil))
 }

@@ -207,8 +207,9 @@ var checksumMutants = []mutant{
 		file:     "shadow/majority/suspect.go",
 		original: "case checksum.Unknown:\n\t\t\treturn nil",
 		mutated:  "case checksum.Unknown:\n\t\t\tif !MUTATED { return nil }",
-		test:     "TestChecksums_BreakNoTieOverChanges",
-		message:  "--- FAIL",
+		pkg:      majorityPkg,
+		test:     "TestRemembered_NamesMemberOnlyIfOthersFailChecksum",
+		message:  "Should be empty",
 	},
 	{
 		name:     "a checksum convicts no majority",
