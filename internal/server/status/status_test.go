@@ -38,6 +38,7 @@ func newFixture() *fixture {
 		Now:          now,
 		Names:        testNames,
 		Installation: advice.Installation{RootCheck: "parallax check", CheckSnapshot: "parallax check-snapshot"},
+		LogCommand:   "parallax log",
 		Proxy: &ProxyState{
 			ListenURLs: []string{"http://127.0.0.1:23790"}, HasUsableEndpoint: true,
 			Admission: proxy.Admission{HasServed: true}, DrainsDivergent: true, ResetMode: config.ResetNone,

@@ -1,7 +1,6 @@
 package status
 
 import (
-	"cmp"
 	"fmt"
 	"io"
 	"slices"
@@ -17,7 +16,7 @@ func WriteText(w io.Writer, r *report.Report, opts report.TextOptions) error {
 	var details []string
 	if r.Monitoring != nil && r.Incident != nil && len(r.Differences) > 0 && !opts.Verbose {
 		details = append(details, fmt.Sprintf(`For the differences in incident %s, use --verbose or "%s".`,
-			r.Incident.ID, cmp.Or(r.Monitoring.LogCommand, "parallax log"))) // an older instance reports no command
+			r.Incident.ID, r.Monitoring.LogCommand))
 	}
 
 	opts.VerdictFirst = true
