@@ -60,7 +60,7 @@ var skippedCommands = map[string]string{
 	"parallax check-snapshot /var/lib/etcd-copy ":   "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"parallax check-snapshot m1.db ":                "see TestOperator_RestoresDatabaseOfMemberThatDoesNotStart",
 	"parallax repair ":                              "see TestRunbook_RepairsWhileAnotherMemberIsDown",
-	"jq -ac '{key: ":                                "see TestRunbook_ListsSavedKeysThatTableOmits",
+	"jq -ac 'select(":                               "see TestRunbook_ListsSavedKeysThatTableOmits",
 	"jq -r 'select(.key == ":                        "see TestRunbook_RepairsWhileAnotherMemberIsDown",
 	"etcdctl --endpoints=$KEEP member add ":         "see TestOperator_MatchesModel",
 	"etcdctl --endpoints=$KEEP member promote ":     "see TestIssue19557_AfterUpgrade",
