@@ -88,7 +88,8 @@ func TestClient_CannotMakeParallaxReadForbiddenKey(t *testing.T) {
 
 func testForbiddenKey(t *testing.T, env *harness.Env, waitsForMajority bool) {
 	env.StartParallax(t, parallax.Options{
-		Flags: []string{fmt.Sprint("--wait-for-majority=", waitsForMajority)},
+		// A scan would give Carol's key a checksum, which makes any read of it unnecessary.
+		Flags: []string{fmt.Sprint("--wait-for-majority=", waitsForMajority), "--scan-interval=0"},
 		Env:   []string{"PARALLAX_USER=" + cluster.RootUser, "PARALLAX_PASSWORD=" + cluster.RootPassword},
 	})
 	c := rawClient{t, env.Parallax, harness.Connect(t, env.Parallax.ClientURL)}
