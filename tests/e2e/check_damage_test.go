@@ -277,12 +277,14 @@ func TestCheck_NamesFailedReplication(t *testing.T) {
 		require.NoError(t, c.MoveLeader(ctx, m1))
 		require.NoError(t, m3.Pause())
 		require.NoError(t, links[2].Close())
-		links[0].Reset()
-		links[1].Reset()
-		harness.Eventually(t, "a write without m3", func() bool {
-			_, err := m1.Client().Put(ctx, "/missed", "v")
-			return err == nil
-		})
+		for range 2 { // the pause takes effect after a moment, so a connection of m3 can survive the first reset
+			links[0].Reset()
+			links[1].Reset()
+			harness.Eventually(t, "a write without m3", func() bool {
+				_, err := m1.Client().Put(ctx, "/missed", "v")
+				return err == nil
+			})
+		}
 		require.NoError(t, c.WaitApplied(ctx))
 		require.NoError(t, links[0].Close())
 		require.NoError(t, links[1].Close())
