@@ -54,6 +54,6 @@ func TestTie_AcknowledgesNoWriteOfCrowd(t *testing.T) {
 		crowd.Stop()
 
 		harness.SkipIfStallCoveredWrites(t, stalls, p.Process, acknowledged...)
-		assert.Zero(t, len(acknowledged), "acknowledged writes")
+		assert.Empty(t, acknowledged, "acknowledged writes")
 	})
 }
