@@ -128,6 +128,16 @@ func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, r
 	})
 }
 
+// waitForOnlyDrain waits until m is drained, and verifies that no other member is. A proxy that drained a healthy
+// member too would still serve its clients, from the third.
+func waitForOnlyDrain(t *testing.T, p *parallax.Process, m *cluster.Member) {
+	t.Helper()
+	waitForRoutingState(t, p, m, "divergent")
+	samples, drained := harness.Metrics(t, p), `reason="divergent"`
+	require.InDelta(t, parallax.Sum(samples, outOfRotationMetric, drained, fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)),
+		parallax.Sum(samples, outOfRotationMetric, drained), 0, "drained endpoints")
+}
+
 // isUnhealthy reports whether the endpoint at url is out of rotation for failing its probes.
 func isUnhealthy(t *testing.T, p *parallax.Process, url string) bool {
 	t.Helper()

@@ -260,7 +260,7 @@ func (tc *readCase) run(t *testing.T, c *cluster.Cluster, m *cluster.Member) {
 	if !slices.Equal(reported.Divergent, []string{m.Name}) {
 		t.Errorf("got %v as divergent, want %s", reported.Divergent, m.Name)
 	}
-	waitForRoutingState(t, p, m, "divergent")
+	waitForOnlyDrain(t, p, m)
 	t.Logf("%d withheld; unprotected: %v", majorityOf(t, p).Withheld,
 		parallax.UnprotectedByReason(harness.Metrics(t, p)))
 }

@@ -143,7 +143,7 @@ func testClaimAfterRepair(t *testing.T, op string) {
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 	waitForAgreement(t, p)
 	skipWrite(t, m)
-	waitForRoutingState(t, p, m, "divergent")
+	waitForOnlyDrain(t, p, m)
 	require.NoError(t, p.WaitProtected(t.Context()))
 	putIfSkippedKey(t, harness.Connect(t, p.ClientURL), op, "/later/", 5)
 	assertWritesLine(t, p, noWriteLost)
@@ -197,7 +197,7 @@ func TestMajoritySafety_WithdrawsClaimAfterRollback(t *testing.T) {
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints()})
 			waitForAgreement(t, p)
 			skipWrite(t, m)
-			waitForRoutingState(t, p, m, "divergent")
+			waitForOnlyDrain(t, p, m)
 			require.NoError(t, p.WaitProtected(t.Context()))
 			putIfSkippedKey(t, harness.Connect(t, p.ClientURL), ">", "/lost/", 5)
 			assertWritesLine(t, p, noWriteLost)
@@ -274,7 +274,7 @@ func (tc safetyCase) run(t *testing.T) linearizability.Report {
 	skippedAt := time.Now()
 	skipWrite(t, m)
 	for _, p := range instances {
-		waitForRoutingState(t, p, m, "divergent")
+		waitForOnlyDrain(t, p, m)
 		harness.Eventually(t, "the member's connections to close", func() bool { return numProxiedConns(t, p, m) == 0 })
 	}
 	untilDrained := cluster.Since(skippedAt)

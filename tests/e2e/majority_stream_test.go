@@ -70,7 +70,7 @@ func TestMajorityStream_WithholdsDamagedRecords(t *testing.T) {
 				}
 
 				pods.requireNoWrongRecord(t, c, p, client)
-				waitForRoutingState(t, p, local, "divergent")
+				waitForOnlyDrain(t, p, local)
 			})
 		})
 	}

@@ -75,7 +75,7 @@ func TestContainment_DrainsMemberAfterReboot(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: tc.flags})
 			waitForStatus(t, p, m.Name+" divergent")
-			waitForRoutingState(t, p, m, "divergent")
+			waitForOnlyDrain(t, p, m)
 
 			l := startLoad(t, p, c.Members[0], load.ConditionalOptions{Clients: 12, ListsPerSecond: 50})
 			waitForResponses(t, l, 24)
@@ -221,7 +221,7 @@ func TestContainment_ChecksRestartedMemberBeforeUse(t *testing.T) {
 
 	harness.EditDB(t, c, m, func(db string) error { return fault.DeleteKey(db, key) })
 	assertKeyReported(t, p, key, divergence.MissingKey, m)
-	waitForRoutingState(t, p, m, "divergent")
+	waitForOnlyDrain(t, p, m)
 	waitForResponses(t, l, 20)
 	if harm := finishLoad(t, l); harm.WrongReads > 0 {
 		t.Errorf("%d of %d lists are wrong", harm.WrongReads, harm.Reads)

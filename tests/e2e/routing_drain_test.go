@@ -118,7 +118,7 @@ func TestDrain_MovesClientsOffDivergentMember(t *testing.T) {
 		_, err := reader.Get(t.Context(), "/odd")
 		return err == nil && harness.SumMetric(t, p, "parallax_member_divergent") > 0
 	})
-	waitForRoutingState(t, p, divergent, "divergent")
+	waitForOnlyDrain(t, p, divergent)
 	harness.Eventually(t, "the member to be drained", func() bool { return numProxiedConns(t, p, divergent) == 0 })
 	if !newConnsAvoidMember(t, p, divergent) {
 		t.Error("new connections go to the divergent member")

@@ -39,7 +39,7 @@ func TestHistory_LeadsWithSkippedWrite(t *testing.T) {
 	p := startVerified(t, c.Endpoints())
 	m := pickFollower(t, c)
 	require.NoError(t, fault.ReproduceIssue18667(t.Context(), m.Client(), "/read", "/skipped", "v"))
-	waitForRoutingState(t, p, m, "divergent")
+	waitForOnlyDrain(t, p, m)
 	l := startLoad(t, p, c.OtherMembers(m)[0], load.ConditionalOptions{Clients: 20, Keys: 40, WritesPerSecond: 200})
 	waitForResponses(t, l, 300)
 	finishLoad(t, l)

@@ -99,7 +99,7 @@ func testLostMajority(t *testing.T, secondKey string, hasLoad bool) {
 	}
 	client := connectToMember(t, p, first)
 	skipWrite(t, first)
-	waitForRoutingState(t, p, first, "divergent")
+	waitForOnlyDrain(t, p, first)
 	var second int
 	harness.Eventually(t, "requests to leave "+first.Name, func() bool {
 		id, err := servingMemberID(t.Context(), client)
