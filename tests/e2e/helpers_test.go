@@ -134,8 +134,8 @@ func waitForOnlyDrain(t *testing.T, p *parallax.Process, m *cluster.Member) {
 	t.Helper()
 	waitForRoutingState(t, p, m, "divergent")
 	samples, drained := harness.Metrics(t, p), `reason="divergent"`
-	require.InDelta(t, parallax.Sum(samples, outOfRotationMetric, drained, fmt.Sprintf("etcd_endpoint=%q", m.ClientURL)),
-		parallax.Sum(samples, outOfRotationMetric, drained), 0, "drained endpoints")
+	own := parallax.Sum(samples, outOfRotationMetric, drained, fmt.Sprintf("etcd_endpoint=%q", m.ClientURL))
+	require.InDelta(t, own, parallax.Sum(samples, outOfRotationMetric, drained), 0, "drained endpoints")
 }
 
 // isUnhealthy reports whether the endpoint at url is out of rotation for failing its probes.
