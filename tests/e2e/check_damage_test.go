@@ -277,7 +277,8 @@ func TestCheck_NamesFailedReplication(t *testing.T) {
 		require.NoError(t, c.MoveLeader(ctx, m1))
 		require.NoError(t, m3.Pause())
 		require.NoError(t, links[2].Close())
-		for range 2 { // the pause takes effect after a moment, so a connection of m3 can survive the first reset
+		// Reset twice, in case m3 was opening a connection when it was paused.
+		for range 2 {
 			links[0].Reset()
 			links[1].Reset()
 			harness.Eventually(t, "a write without m3", func() bool {

@@ -128,8 +128,8 @@ func waitForRoutingState(t *testing.T, p *parallax.Process, m *cluster.Member, r
 	})
 }
 
-// waitForOnlyDrain waits until m is drained, and verifies that no other member is. A proxy that drained a healthy
-// member too would still serve its clients, from the third.
+// waitForOnlyDrain waits until m is drained, and verifies that no other member is. Clients would not notice if a
+// healthy member were drained too, because the remaining member would serve them.
 func waitForOnlyDrain(t *testing.T, p *parallax.Process, m *cluster.Member) {
 	t.Helper()
 	waitForRoutingState(t, p, m, "divergent")

@@ -88,7 +88,7 @@ func TestClient_CannotMakeParallaxReadForbiddenKey(t *testing.T) {
 
 func testForbiddenKey(t *testing.T, env *harness.Env, waitsForMajority bool) {
 	env.StartParallax(t, parallax.Options{
-		// A scan would give Carol's key a checksum, which makes any read of it unnecessary.
+		// Turn off the scan. Otherwise, Parallax would verify Carol's key by its checksum instead of reading it.
 		Flags: []string{fmt.Sprint("--wait-for-majority=", waitsForMajority), "--scan-interval=0"},
 		Env:   []string{"PARALLAX_USER=" + cluster.RootUser, "PARALLAX_PASSWORD=" + cluster.RootPassword},
 	})

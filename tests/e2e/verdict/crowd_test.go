@@ -15,12 +15,13 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
-// TestTie_AcknowledgesNoWriteOfCrowd catches a fault that lets only a few disputed writes through. Elsewhere, a
-// drain ends the dispute after a handful of them.
+// TestTie_AcknowledgesNoWriteOfCrowd sends hundreds of disputed writes, to catch a bug that only rarely lets one
+// through. It uses a tie, because otherwise Parallax would drain the divergent member after the first few.
 func TestTie_AcknowledgesNoWriteOfCrowd(t *testing.T) {
 	t.Parallel()
 	harness.RepeatIfSkipped(t, func(t *testing.T) {
-		const numClients, numDisputed = 150, 700 // misses one write in a hundred in one run of a thousand
+		// If 1% of disputed writes got through, 700 writes would show it in 99.9% of the runs.
+		const numClients, numDisputed = 150, 700
 		s := startSite(t, cluster.Options{})
 		p := s.startProxy(parallax.Options{})
 		s.stop(s.Members[2])
