@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -64,23 +65,30 @@ type effect struct {
 	numBefore, numAfter int64
 }
 
-// readWrites returns the effect of each claim on m.
+// readWrites returns the effect of each claim on m. Reading one claim after another would let a busy connection's
+// waits grow until they expire, because the responses that arrive during one wait share the next.
 func (v *verification) readWrites(ctx context.Context, m *cluster.Member) ([]effect, error) {
 	pages, err := v.readInBatches(ctx, m)
 	if err != nil {
 		return nil, err
 	}
 
-	effects := make([]effect, len(v.claims))
+	effects, errs := make([]effect, len(v.claims)), make([]error, len(v.claims))
+	var reads sync.WaitGroup
 	for i, c := range v.claims {
-		if c.Kind == claim.Deletion {
-			effects[i], err = v.readDeletion(ctx, m, c)
-		} else {
-			effects[i], err = v.readPut(ctx, m, c, pages[i])
+		errs[i] = errBroken // reported if the read panics
+		read := func() {
+			if c.Kind == claim.Deletion {
+				effects[i], errs[i] = v.readDeletion(ctx, m, c)
+			} else {
+				effects[i], errs[i] = v.readPut(ctx, m, c, pages[i])
+			}
 		}
-		if err != nil {
-			return nil, err
-		}
+		reads.Go(func() { v.watcher.cfg.Guard.RunWithRecover(read) })
+	}
+	reads.Wait()
+	if err := errors.Join(errs...); err != nil {
+		return nil, err
 	}
 	return effects, nil
 }

@@ -80,6 +80,37 @@ func TestReadBack_ProtectsWritesWithoutWatches(t *testing.T) {
 	}
 }
 
+// The responses that arrive during one wait share the next. If that took longer with each of them, the waits of a busy
+// connection would grow until they expire.
+func TestReadBack_TakesNoLongerForManyWrites(t *testing.T) {
+	const numWrites = 50
+	for name, write := range map[string]func(key string) exchange{
+		"puts":      putKey,
+		"deletions": func(key string) exchange { return deleteKeys(key, "") },
+		"ranges":    func(key string) exchange { return deleteKeys(key, key+"\x00") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(f *fixture) {
+				f.stopWatches()
+				var writes []exchange
+				for i := range numWrites {
+					f.invoke(f.m1, putKey(fmt.Sprint("many", i)))
+					writes = append(writes, f.invoke(f.m1, write(fmt.Sprint("many", i))))
+				}
+				f.setPeerLatency(30 * time.Millisecond)
+
+				before := f.Status()
+				f.outcomeOf(func() {
+					for _, e := range writes {
+						f.show(e)
+					}
+				})
+				assert.Equal(f.t, before.Protected+numWrites, f.Status().Protected)
+			})
+		})
+	}
+}
+
 func TestReadBack_IsNotNeededWhileWatchesKeepUp(t *testing.T) {
 	simulate(t, func(f *fixture) {
 		f.setPeerLatency(100 * time.Millisecond)
