@@ -34,6 +34,29 @@ func (m *Member) canBatchOn(c *Conn) bool { return c != nil && !m.IsLearner && c
 // forbidden, there are more reads than the member's --max-txn-ops allows, or the response exceeds
 // [MaxResponseBytes]. The error is [ErrBatchUnsupported] if [Member.CanBatch] is false.
 func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Response[*pb.TxnResponse] {
+	requests := make([]*pb.RangeRequest, len(reads))
+	for i, read := range reads {
+		requests[i] = &pb.RangeRequest{Key: read.Key, Revision: read.Revision, Serializable: true}
+	}
+	return m.sendBatch(ctx, requests)
+}
+
+// A RangeAtRevision identifies one count in a batch. Key must not be empty, and Revision must be positive.
+type RangeAtRevision struct {
+	Key, End []byte
+	Revision int64
+}
+
+// CountBatch is like [Member.PinnedBatch], but counts the keys in each range, as [Member.CountKeys] does.
+func (m *Member) CountBatch(ctx context.Context, ranges []RangeAtRevision) Response[*pb.TxnResponse] {
+	requests := make([]*pb.RangeRequest, len(ranges))
+	for i, r := range ranges {
+		requests[i] = countRequest(r.Key, r.End, r.Revision)
+	}
+	return m.sendBatch(ctx, requests)
+}
+
+func (m *Member) sendBatch(ctx context.Context, requests []*pb.RangeRequest) Response[*pb.TxnResponse] {
 	// Test and use the same Conn, because the member could restart with an older version in
 	// between.
 	conn := m.Conn()
@@ -41,13 +64,11 @@ func (m *Member) PinnedBatch(ctx context.Context, reads []KeyAtRevision) Respons
 		return Response[*pb.TxnResponse]{Err: ErrBatchUnsupported}
 	}
 
-	req := &pb.TxnRequest{Success: make([]*pb.RequestOp, len(reads))}
-	for i, read := range reads {
-		req.Success[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestRange{
-			RequestRange: &pb.RangeRequest{Key: read.Key, Revision: read.Revision, Serializable: true},
-		}}
+	txn := &pb.TxnRequest{Success: make([]*pb.RequestOp, len(requests))}
+	for i, request := range requests {
+		txn.Success[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: request}}
 	}
-	return invokeOn(ctx, m, conn, pb.KV_Txn_FullMethodName, req, &pb.TxnResponse{})
+	return invokeOn(ctx, m, conn, pb.KV_Txn_FullMethodName, txn, &pb.TxnResponse{})
 }
 
 // survivesFailedReadTxn reports whether the given version of etcd survives a read-only transaction

@@ -190,8 +190,11 @@ func (m *Member) PinnedRangeKeysOnly(
 // CountKeys counts the keys in [key, end) at the given revision. etcd serves the request from its
 // index, so a damaged record cannot crash it.
 func (m *Member) CountKeys(ctx context.Context, key, end []byte, revision int64) Response[*pb.RangeResponse] {
-	return m.sendRange(ctx,
-		&pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Serializable: true, CountOnly: true})
+	return m.sendRange(ctx, countRequest(key, end, revision))
+}
+
+func countRequest(key, end []byte, revision int64) *pb.RangeRequest {
+	return &pb.RangeRequest{Key: key, RangeEnd: end, Revision: revision, Serializable: true, CountOnly: true}
 }
 
 // Status requests the member's status. Learners serve this request too. The response is not atomic:

@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -65,30 +64,26 @@ type effect struct {
 	numBefore, numAfter int64
 }
 
-// readWrites returns the effect of each claim on m. Reading one claim after another would let a busy connection's
-// waits grow until they expire, because the responses that arrive during one wait share the next.
+// readWrites returns the effect of each claim on m. It reads in batches, because the responses that arrive during one
+// wait share the next. With a round trip for each, the waits of a busy connection would grow until they expire.
 func (v *verification) readWrites(ctx context.Context, m *cluster.Member) ([]effect, error) {
 	pages, err := v.readInBatches(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-
-	effects, errs := make([]effect, len(v.claims)), make([]error, len(v.claims))
-	var reads sync.WaitGroup
-	for i, c := range v.claims {
-		errs[i] = errBroken // reported if the read panics
-		read := func() {
-			if c.Kind == claim.Deletion {
-				effects[i], errs[i] = v.readDeletion(ctx, m, c)
-			} else {
-				effects[i], errs[i] = v.readPut(ctx, m, c, pages[i])
-			}
-		}
-		reads.Go(func() { v.watcher.cfg.Guard.RunWithRecover(read) })
-	}
-	reads.Wait()
-	if err := errors.Join(errs...); err != nil {
+	counts, err := v.countDeletedRanges(ctx, m)
+	if err != nil {
 		return nil, err
+	}
+
+	effects := make([]effect, len(v.claims))
+	for i, c := range v.claims {
+		if c.Kind == claim.Deletion {
+			effects[i] = effect{isChange: counts[0] > counts[1], numBefore: counts[0], numAfter: counts[1]}
+			counts = counts[2:]
+		} else if effects[i], err = v.readPut(ctx, m, c, pages[i]); err != nil {
+			return nil, err
+		}
 	}
 	return effects, nil
 }
@@ -107,21 +102,52 @@ func (v *verification) readPut(
 	return effect{isChange: c.IsPutIn(page), record: claim.ContentOf(false, page.GetKvs()...)}, nil
 }
 
-// readDeletion only counts keys. Reading the deleted records, which can be old, could crash a voter that
-// cannot be spared.
-func (v *verification) readDeletion(ctx context.Context, m *cluster.Member, c claim.Claim) (effect, error) {
-	var counts [2]int64
-	for i, revision := range [...]int64{c.Revision - 1, c.Revision} {
-		keys := compare.Range{Key: c.Key, End: c.End, Revision: revision}
-		resp := send(ctx, v, m, []compare.Range{keys}, func() cluster.Response[*pb.RangeResponse] {
-			return m.CountKeys(ctx, keys.Key, keys.End, keys.Revision)
+// countDeletedRanges returns two counts for each Deletion: the keys in its range before it, and after it. Reading the
+// deleted records, which can be old, could crash a voter that cannot be spared.
+func (v *verification) countDeletedRanges(ctx context.Context, m *cluster.Member) (counts []int64, err error) {
+	var ranges []compare.Range
+	for _, c := range v.claims {
+		if c.Kind == claim.Deletion {
+			ranges = append(ranges, compare.Range{Key: c.Key, End: c.End, Revision: c.Revision - 1}, c.KeyRange())
+		}
+	}
+
+	for batch := range slices.Chunk(ranges, maxBatchKeys) {
+		more, err := v.countBatch(ctx, m, batch)
+		if err != nil {
+			return nil, err
+		}
+		counts = append(counts, more...)
+	}
+	return counts, nil
+}
+
+// countBatch counts the keys in each range, in one transaction if m accepts that.
+func (v *verification) countBatch(ctx context.Context, m *cluster.Member, ranges []compare.Range) ([]int64, error) {
+	reads := make([]cluster.RangeAtRevision, len(ranges))
+	for i, r := range ranges {
+		reads[i] = cluster.RangeAtRevision(r)
+	}
+	batch := send(ctx, v, m, ranges, func() cluster.Response[*pb.TxnResponse] { return m.CountBatch(ctx, reads) })
+	if errors.Is(batch.Err, errBehind) {
+		return nil, batch.Err
+	}
+
+	counts, results := make([]int64, len(ranges)), batch.Body.GetResponses()
+	for i, r := range ranges {
+		if len(results) == len(ranges) {
+			counts[i] = results[i].GetResponseRange().GetCount()
+			continue
+		}
+		resp := send(ctx, v, m, ranges[i:i+1], func() cluster.Response[*pb.RangeResponse] {
+			return m.CountKeys(ctx, r.Key, r.End, r.Revision)
 		})
 		if resp.Err != nil {
-			return effect{}, resp.Err
+			return nil, resp.Err
 		}
 		counts[i] = resp.Body.GetCount()
 	}
-	return effect{isChange: counts[0] > counts[1], numBefore: counts[0], numAfter: counts[1]}, nil
+	return counts, nil
 }
 
 // awaitCommitted waits until m has applied the writes that are being read back. It returns errBehind if m

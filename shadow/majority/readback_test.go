@@ -80,10 +80,21 @@ func TestReadBack_ProtectsWritesWithoutWatches(t *testing.T) {
 	}
 }
 
+// showTogether passes the exchanges to the gate as one chunk, and returns how long it has held them.
+func (f *fixture) showTogether(exchanges []exchange) time.Duration {
+	startedAt := time.Now()
+	f.outcomeOf(func() {
+		for _, e := range exchanges {
+			f.show(e)
+		}
+	})
+	return time.Since(startedAt)
+}
+
 // The responses that arrive during one wait share the next. If that took longer with each of them, the waits of a busy
 // connection would grow until they expire.
 func TestReadBack_TakesNoLongerForManyWrites(t *testing.T) {
-	const numWrites = 50
+	const numWrites, latency = 60, 70 * time.Millisecond
 	for name, write := range map[string]func(key string) exchange{
 		"puts":      putKey,
 		"deletions": func(key string) exchange { return deleteKeys(key, "") },
@@ -92,23 +103,43 @@ func TestReadBack_TakesNoLongerForManyWrites(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(f *fixture) {
 				f.stopWatches()
-				var writes []exchange
-				for i := range numWrites {
-					f.invoke(f.m1, putKey(fmt.Sprint("many", i)))
-					writes = append(writes, f.invoke(f.m1, write(fmt.Sprint("many", i))))
+				key := func(i int) string { return fmt.Sprint("many", i) }
+				for i := range 2*numWrites + 1 {
+					f.invoke(f.m1, putKey(key(i)))
 				}
-				f.setPeerLatency(30 * time.Millisecond)
+				writeKeys := func(from, to int) (writes []exchange) {
+					for i := from; i < to; i++ {
+						writes = append(writes, f.invoke(f.m1, write(key(i))))
+					}
+					time.Sleep(tickInterval) // a peer that has yet to apply a write is asked again
+					return writes
+				}
+				f.setPeerLatency(latency)
 
 				before := f.Status()
-				f.outcomeOf(func() {
-					for _, e := range writes {
-						f.show(e)
-					}
-				})
-				assert.Equal(f.t, before.Protected+numWrites, f.Status().Protected)
+				tookForOne := f.showTogether(writeKeys(0, 1))
+				assert.Less(f.t, f.showTogether(writeKeys(1, 1+numWrites)), tookForOne+latency)
+				assert.Equal(f.t, before.Protected+1+numWrites, f.Status().Protected)
+
+				f.inject(skippedWrite, f.m1)
+				f.invoke(f.m2, putKey("k"))
+				f.showTogether(writeKeys(1+numWrites, 1+2*numWrites))
+				assert.Equal(f.t, before.Withheld+numWrites, f.Status().Withheld)
 			})
 		})
 	}
+}
+
+func TestReadBack_ComparesDeletionsWithoutBatches(t *testing.T) {
+	simulateStartup(t, 3, func(f *fixture) { f.etcd.Version = "3.5.5" }, func(f *fixture) {
+		time.Sleep(settleTime)
+		f.stopWatches()
+		f.wantExchange(deleteKeys("k5", "k8"), protected)
+
+		f.inject(skippedWrite, f.m1)
+		f.invoke(f.m2, putKey("k"))
+		f.wantExchange(deleteKeys("k1", ""), withheld)
+	})
 }
 
 func TestReadBack_IsNotNeededWhileWatchesKeepUp(t *testing.T) {
