@@ -44,11 +44,24 @@ func servePipes(t testing.TB, p *Proxy) (client, member net.Conn) {
 	client, proxySide := net.Pipe()
 	member, proxyToMember := net.Pipe()
 	p.setEndpoints([]endpoint.Endpoint{{Address: "pipe"}})
-	p.cfg.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) { return proxyToMember, nil }
+	p.cfg.dialContext = func(context.Context, endpoint.Endpoint) (net.Conn, error) {
+		return socketPipe{proxyToMember}, nil
+	}
 	l := newFakeListener()
 	l.accepts <- acceptResult{conn: proxySide}
 	serveOn(t, p, l)
 	return client, member
+}
+
+// A socketPipe is a pipe whose reads fail like those of a socket once it is closed.
+type socketPipe struct{ net.Conn }
+
+func (p socketPipe) Read(b []byte) (int, error) {
+	n, err := p.Conn.Read(b)
+	if errors.Is(err, io.ErrClosedPipe) {
+		err = net.ErrClosed
+	}
+	return n, err
 }
 
 // setEndpoints changes the configured endpoints of a proxy that is not serving yet.

@@ -150,7 +150,7 @@ func (p *Proxy) rejectRequest(c *conn) {
 	// Linger, because closing with an unread request body would reset the connection and could lose
 	// the response; see startLingering.
 	if _, err := c.client.Write(response); err == nil && c.client.CloseWrite() == nil {
-		_ = c.client.SetReadDeadline(time.Now().Add(lingerTimeout))
+		_ = c.client.SetReadDeadline(time.Now().Add(p.cfg.lingerTimeout))
 		c.discardInput()
 	}
 }
