@@ -54,14 +54,10 @@ func (h *http1Conn) forwardToClient(b []byte) error {
 	if err := c.forwardEndOfChunk(b); err != nil {
 		return err
 	}
-	last := h.takeLastBytes()
-	if last == nil {
-		return nil
+	if last := h.takeLastBytes(); last != nil {
+		return h.endWith(last)
 	}
-
-	_, err := c.client.Write(last)
-	h.end()
-	return err
+	return nil
 }
 
 // writeToClient closes a connection that is being drained at the end of a response.
@@ -79,26 +75,26 @@ func (h *http1Conn) writeToClient(b []byte) error {
 	isLast := h.onResponseBytes(b) && isDraining
 	c.noteResponse()
 	if isLast {
-		// Send the end of the response and the FIN in one segment. Otherwise the client could reuse
-		// the connection for another request before it sees the close.
-		c.client.Cork()
+		return h.endWith(b)
 	}
 	if _, err := c.client.Write(b); err != nil {
 		return err
 	}
-
-	if isLast {
-		h.end()
-	} else {
-		h.onResponseWritten()
-	}
+	h.onResponseWritten()
 	return nil
 }
 
-// end closes the connection after the bytes that have been written to the client.
-func (h *http1Conn) end() {
-	_ = h.conn.client.CloseWrite() // if the client has disconnected, the next read reports it
-	h.conn.startLingering()
+// endWith writes the end of a response, and closes the connection. It sends those bytes and the FIN in one segment.
+// Otherwise the client could reuse the connection for another request before it sees the close.
+func (h *http1Conn) endWith(last []byte) error {
+	c := h.conn
+	c.client.Cork()
+	if _, err := c.client.Write(last); err != nil {
+		return err
+	}
+	_ = c.client.CloseWrite() // if the client has disconnected, the next read reports it
+	c.startLingering()
+	return nil
 }
 
 // closeOnceIdle polls, because a watch counts as idle once its response pauses, and no I/O signals that.

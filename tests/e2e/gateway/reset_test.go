@@ -116,6 +116,8 @@ func (c *cache) resumeRequest() *pb.WatchCreateRequest {
 func (c *cache) assertReset(t *testing.T, proto protocol) {
 	t.Helper()
 	c.http.CloseIdleConnections()
+	// The proxy closes this connection too, and net/http can reuse it before it has noticed that.
+	defer c.http.CloseIdleConnections()
 	ctx := testContext(t)
 	w, err := c.watch(ctx, c.resumeRequest())
 	var last *pb.WatchResponse
