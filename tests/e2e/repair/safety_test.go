@@ -198,11 +198,11 @@ func withholdConsent(e *environment) {
 		e.Error("m3 does not have its old data")
 	}
 
-	e.command("remove", e.m3, "--yes").DeclineAt(operator.AskStop).DeclineAt(operator.AskRemove).Expect(0)
+	e.expectFewDownloads(e.command("remove", e.m3, "--yes").DeclineAt(operator.AskStop).DeclineAt(operator.AskRemove))
 	e.AssertMembers(2, 0) // waits until m1 has applied the removal, which m2 may have acknowledged
 	e.command("rejoin", e.m3, "--dry-run").ExpectNoChange(0, "as a learner")
 	e.command("rejoin", e.m3).DeclineAt(operator.AskProceed).ExpectNoChange(operator.ExitDeclined)
-	e.command("rejoin", e.m3).Expect(0)
+	e.command("rejoin", e.m3).Expect(0, "Repair complete")
 	if after := revision(); after != before {
 		e.Errorf("the revision has changed from %d to %d", before, after)
 	}
