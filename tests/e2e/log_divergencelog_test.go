@@ -252,34 +252,6 @@ func TestLog_FollowerActsOncePerIncident(t *testing.T) {
 	assert.Equal(t, 1, second.Count(member), second.String())
 }
 
-// TestLog_FollowerReportsRollback restores a backup while the script from the guide runs. The members
-// agree afterward, so no incident opens.
-func TestLog_FollowerReportsRollback(t *testing.T) {
-	t.Parallel()
-	c, stateDir := cluster.StartT(t, cluster.Options{}), t.TempDir()
-	b := &backupFixture{t: t, c: c, dir: t.TempDir()}
-	outgrowEmptyCluster(t, c)
-	revision := b.put("/kept", "v")
-	snapshot := b.saveSnapshot(c.Members[0], "old.db")
-	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Flags: []string{"--state-dir=" + stateDir}})
-	_, output := startDocumentedFollower(t, p.AdminURL, t.TempDir())
-	for i := range 20 {
-		revision = b.put(numberedKey("/lost/", i), "v")
-	}
-	require.NoError(t, p.WaitCheckpoint(t.Context(), stateDir, func(saved parallax.Checkpoint) bool {
-		return saved.QuorumRevision == revision
-	}))
-	require.Empty(t, output.String())
-
-	require.NoError(t, c.RestoreSnapshot(t.Context(), snapshot))
-
-	harness.Eventually(t, "the script to print a line", func() bool { return output.Count("\n") > 0 })
-	var line struct{ Event, Reason string }
-	require.NoError(t, json.Unmarshal([]byte(output.String()), &line), output.String())
-	assert.Equal(t, "rollback", line.Event)
-	assert.Equal(t, "revision_rollback", line.Reason)
-}
-
 // startDocumentedFollower runs the pipeline from docs/divergence-log.md in its
 // own process group in dir, and waits until it has read a line of the log.
 func startDocumentedFollower(t *testing.T, adminURL, dir string) (*process.Process, *testutil.LogBuffer) {

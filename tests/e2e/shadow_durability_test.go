@@ -1,12 +1,15 @@
 package e2e
 
 import (
+	"encoding/json"
 	"fmt"
 	"maps"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/internal/testutil"
 	"github.com/etcd-parallax/parallax/tests/framework/binary"
 	"github.com/etcd-parallax/parallax/tests/framework/cluster"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
@@ -96,9 +99,11 @@ func TestDurability_ReportsRestoreWhileRunning(t *testing.T) {
 		name                string
 		flags, restoreFlags []string
 		want                string
+		// hasFollower runs the script from the guide, which must report the rollback although no incident opens.
+		hasFollower bool
 	}{
-		{"revision bumped", nil, []string{"--bump-revision=1000000000", "--mark-compacted"}, "log_rollback"},
-		{"sampling off", []string{"--shadow-max-reads-per-second=0"}, nil, "revision_rollback"},
+		{"revision bumped", nil, []string{"--bump-revision=1000000000", "--mark-compacted"}, "log_rollback", false},
+		{"sampling off", []string{"--shadow-max-reads-per-second=0"}, nil, "revision_rollback", true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -110,14 +115,24 @@ func TestDurability_ReportsRestoreWhileRunning(t *testing.T) {
 			p := parallax.StartT(t, parallax.Options{
 				Endpoints: c.Endpoints(), Flags: append(tt.flags, "--state-dir="+stateDir),
 			})
+			var followed *testutil.LogBuffer
+			if tt.hasFollower {
+				_, followed = startDocumentedFollower(t, p.AdminURL, t.TempDir())
+			}
 			for i := range 100 {
 				revision = b.put(numberedKey("/lost/", i), "v")
 			}
 			require.NoError(t, p.WaitCheckpoint(t.Context(), stateDir, func(saved parallax.Checkpoint) bool {
 				return saved.QuorumRevision == revision
 			}))
+			if tt.hasFollower {
+				require.Empty(t, followed.String())
+			}
 
 			require.NoError(t, c.RestoreSnapshot(t.Context(), snapshot, tt.restoreFlags...))
+			if tt.hasFollower {
+				expectRollbackLine(t, followed, tt.want)
+			}
 			harness.Eventually(t, "the rollback to be logged", func() bool { return len(p.Violations()) > 0 })
 			got := parallax.GuaranteeCounts(harness.Metrics(t, p), parallax.GuaranteeViolationsMetric)
 			if want := map[string]int{"durability/" + tt.want: 1}; !maps.Equal(got, want) {
@@ -126,4 +141,14 @@ func TestDurability_ReportsRestoreWhileRunning(t *testing.T) {
 			harness.AssertNoDivergence(t, p)
 		})
 	}
+}
+
+// expectRollbackLine waits for the output of [startDocumentedFollower], which must be one rollback.
+func expectRollbackLine(t *testing.T, output *testutil.LogBuffer, wantReason string) {
+	t.Helper()
+	harness.Eventually(t, "the script to print a line", func() bool { return output.Count("\n") > 0 })
+	var line struct{ Event, Reason string }
+	require.NoError(t, json.Unmarshal([]byte(output.String()), &line), output.String())
+	assert.Equal(t, "rollback", line.Event)
+	assert.Equal(t, wantReason, line.Reason)
 }
