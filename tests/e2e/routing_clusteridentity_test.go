@@ -364,19 +364,6 @@ func waitForClientsToBeServed(t *testing.T, p *parallax.Process) {
 	})
 }
 
-// TestRouting_FollowsRestoredCluster restores all members with a new cluster
-// ID, and checks that clients are served again without any operator action.
-func TestRouting_FollowsRestoredCluster(t *testing.T) {
-	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{})
-	p := startProxyForPopulatedCluster(t, c)
-	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
-	require.NoError(t, c.Members[0].SaveSnapshot(t.Context(), snapshot))
-	require.NoError(t, c.RestoreSnapshot(t.Context(), snapshot, "--initial-cluster-token=restored"))
-	waitForLogLine(t, p, "switched to another cluster", "restored from a snapshot")
-	waitForClientsToBeServed(t, p)
-}
-
 // TestRouting_FollowsForcedCluster kills two members and starts the third with
 // --force-new-cluster. It has the only copy of the data, so it must receive the
 // clients, and the log must not claim that it has lost its data.

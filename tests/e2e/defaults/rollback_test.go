@@ -117,12 +117,19 @@ func TestRollback_BeginsOneReset(t *testing.T) {
 	r := prepareRollback(t)
 	require.NoError(t, r.cluster.RestoreSnapshot(t.Context(), r.backup, "--initial-cluster-token=restored"))
 	waitForLog(t, r.proxy, switchMessage)
+	assert.Regexp(t, switchMessage+".*restored from a snapshot", string(r.proxy.Log()))
 	r.waitForViolation(t)
 	r.assertCacheIsCured(t)
 
 	keepWriting(t, r.cluster.Members[0], prefix+"tick", 10)
 	assert.Equal(t, 2, r.cache.waitForEvents(t, eventsToOutlastDelay).lists, "lists")
 	assert.Equal(t, 1, countEvents(r.proxy, divergencelog.WatchesReset), "resets")
+
+	ctx, client := testContext(t), harness.Connect(t, r.proxy.ClientURL)
+	harness.Eventually(t, "a new connection to be served", func() bool {
+		_, err := client.Get(ctx, prefix+"tick")
+		return err == nil
+	})
 }
 
 // TestRollback_SparesClientThatStartsAfterRunbookRestore has a client that takes its revision from a write,
