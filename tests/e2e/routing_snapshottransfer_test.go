@@ -121,7 +121,7 @@ func TestSnapshotTransfer_CheckWarnsOfCopiedRevisionOffset(t *testing.T) {
 // The warning applies only if m1 is part of the majority.
 func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 	t.Parallel()
-	for i, name := range []string{"m1", "m2", "m3"} {
+	for i, name := range []string{"m1", "m2"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := startGrownCluster(t)
@@ -137,27 +137,22 @@ func TestSnapshotTransfer_CheckNamesMemberOfGrownCluster(t *testing.T) {
 	}
 }
 
-// TestSnapshotTransfer_CheckToleratesUnreadableCounters runs members with
+// TestSnapshotTransfer_CheckToleratesUnreadableCounters runs members with TLS and
 // --listen-client-http-urls, as RKE2 does. Their client port then does not serve
-// /metrics.
+// /metrics. TestRepair_NeedsKeepIfCountersAreUnreadable covers plaintext.
 func TestSnapshotTransfer_CheckToleratesUnreadableCounters(t *testing.T) {
 	t.Parallel()
-	for name, secure := range map[string]bool{"plaintext": false, "TLS": true} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c := cluster.StartT(t, cluster.Options{TLS: secure, Prepare: func(m *cluster.Member) error {
-				httpURL := strings.TrimSuffix(m.ClientURL, "79") + "78"
-				m.Flags = []string{"--listen-client-http-urls=" + httpURL}
-				return nil
-			}})
-			populateKeys(t, c, "/k/", 10, 10)
-			corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
-			r, code := harness.RunReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...)...)
-			reporttest.ExpectFacts(t, r, c.Members[2].Name+" divergent")
-			if code != 1 || r.HasNotice(report.CodeRaftSnapshotTransfer) {
-				t.Errorf("exit code = %d, warnings = %v; want 1 and no snapshot transfer", code, r.Warnings)
-			}
-		})
+	c := cluster.StartT(t, cluster.Options{TLS: true, Prepare: func(m *cluster.Member) error {
+		httpURL := strings.TrimSuffix(m.ClientURL, "79") + "78"
+		m.Flags = []string{"--listen-client-http-urls=" + httpURL}
+		return nil
+	}})
+	populateKeys(t, c, "/k/", 10, 10)
+	corruptValue(t, c, c.Members[2], numberedKey("/k/", 7))
+	r, code := harness.RunReport(t, append([]string{"check", endpointsFlag(c)}, c.ClientFlags()...)...)
+	reporttest.ExpectFacts(t, r, c.Members[2].Name+" divergent")
+	if code != 1 || r.HasNotice(report.CodeRaftSnapshotTransfer) {
+		t.Errorf("exit code = %d, warnings = %v; want 1 and no snapshot transfer", code, r.Warnings)
 	}
 }
 

@@ -5,6 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/etcd-parallax/parallax/internal/report"
+	"github.com/etcd-parallax/parallax/internal/testutil/reporttest"
 	"github.com/etcd-parallax/parallax/tests/e2e/operator"
 	"github.com/etcd-parallax/parallax/tests/framework/harness"
 )
@@ -50,8 +52,11 @@ func (e *environment) copyByRaftSnapshot() {
 func (e *environment) expectUnknownTransfer() {
 	e.Helper()
 	require.NoError(e.T, e.WaitApplied(e.Context()))
-	harness.ExpectReport(e.T, append([]string{"check"}, e.connectionFlags()...), 1,
-		"m3 divergent", "raft_snapshot_transfer_unknown")
+	r, code := harness.RunReport(e.T, append([]string{"check"}, e.connectionFlags()...)...)
+	reporttest.ExpectFacts(e.T, r, "m3 divergent", "raft_snapshot_transfer_unknown")
+	if code != 1 || r.HasNotice(report.CodeRaftSnapshotTransfer) {
+		e.Errorf("exit code = %d, warnings = %v; want 1 and no known snapshot transfer", code, r.Warnings)
+	}
 	e.command("remove", e.m3).ExpectRefusal("sides")
 	e.command("remove", e.m3, "--yes", "--read-keys").ExpectRefusal("sides")
 	e.AssertMembers(3, 0)
