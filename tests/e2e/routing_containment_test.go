@@ -21,8 +21,10 @@ import (
 
 // TestContainment_LosesNoWriteAfterSkippedWrite reproduces etcd issue 18667. From then
 // on, the member returns wrong revisions, so it alone would accept the second update
-// of a key. All of its clients must have left before they send one. The test is not
-// parallel, because other tests could delay Parallax by that long.
+// of a key. The drain moves its clients away, and until then the wait for a majority
+// withholds its wrong responses, so the test does not show that the drain alone is enough.
+// The test is not parallel, because other tests could delay the drain and make the wait
+// fail open.
 func TestContainment_LosesNoWriteAfterSkippedWrite(t *testing.T) {
 	const numClients = 180
 	secondsPerUpdate := testSize(4, 2)
