@@ -416,7 +416,8 @@ func TestCheck_FindsStaleMemberListInFiles(t *testing.T) {
 	for _, version := range append(binary.EtcdVersions(), binary.Etcd355) {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
-			b := &backupFixture{t: t, c: cluster.StartT(t, cluster.Options{Version: version}), dir: t.TempDir()}
+			c := cluster.StartT(t, cluster.Options{Version: version, ExtraFlags: []string{noReconfigCheck}})
+			b := &backupFixture{t: t, c: c, dir: t.TempDir()}
 			b.put("/a", "first")
 			for range 2 {
 				m, err := b.c.Add(t.Context(), true)

@@ -23,7 +23,7 @@ import (
 func TestSkippedWrite_IsReportedWithoutNoise(t *testing.T) {
 	t.Parallel()
 	const numLater = 40
-	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36})
+	c := cluster.StartT(t, cluster.Options{Version: binary.Etcd36, ExtraFlags: []string{noReconfigCheck}})
 	ctx, m1, client := t.Context(), c.Members[0], c.Members[1].Client()
 	require.NoError(t, fault.ReproduceIssue18667(ctx, m1.Client(), "/read", "/skipped", "v"))
 

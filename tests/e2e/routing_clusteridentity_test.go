@@ -25,6 +25,10 @@ import (
 	"github.com/etcd-parallax/parallax/tests/framework/parallax"
 )
 
+// noReconfigCheck is the etcd flag that allows a membership change before the members have been
+// connected for five seconds.
+const noReconfigCheck = "--strict-reconfig-check=false"
+
 // trackingWriter writes distinct keys, each on a new connection, and records
 // the writes that were acknowledged.
 type trackingWriter struct {
@@ -73,7 +77,7 @@ func (w *trackingWriter) lostWrites(t *testing.T, m *cluster.Member) (missing []
 // Long-lived connections are tested in tests/robustness.
 func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{})
+	c := cluster.StartT(t, cluster.Options{ExtraFlags: []string{noReconfigCheck}})
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	for _, m := range c.Members {
 		waitForRoutingState(t, p, m, inRotation)
@@ -101,7 +105,7 @@ func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 // must serve clients again.
 func TestRouting_AcceptsNewEndpointsAfterMembersMove(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{})
+	c := cluster.StartT(t, cluster.Options{ExtraFlags: []string{noReconfigCheck}})
 	opts := parallax.Options{Endpoints: c.Endpoints(), Race: true, Flags: []string{"--state-dir=" + t.TempDir()}}
 	p := parallax.StartT(t, opts)
 	for _, m := range c.Members {
@@ -111,8 +115,12 @@ func TestRouting_AcceptsNewEndpointsAfterMembersMove(t *testing.T) {
 	w := startTrackingWriter(t, "/acknowledged/", p.ClientURL)
 	for n, old := range slices.Clone(c.Members) {
 		require.NoError(t, w.WaitForRequests(t.Context(), 30))
-		_, err := c.Add(t.Context(), false)
+		added, err := c.Add(t.Context(), false)
 		require.NoError(t, err)
+		// If Parallax missed several changes, the member list could lack a majority of the voters that it knows.
+		harness.Eventually(t, "the new member to be seen", func() bool {
+			return harness.StatusReport(t, p).Member(added.HexID()) != nil
+		})
 		require.NoError(t, c.Remove(t.Context(), old))
 		t.Logf("%d replaced", n+1)
 	}
@@ -269,7 +277,7 @@ func TestRouting_RejectsRebootstrappedFirstMember(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := cluster.StartT(t, cluster.Options{Size: 1})
+			c := cluster.StartT(t, cluster.Options{Size: 1, ExtraFlags: []string{noReconfigCheck}})
 			for range 2 {
 				_, err := c.Add(t.Context(), false)
 				require.NoError(t, err)
@@ -389,7 +397,7 @@ func TestRouting_FollowsForcedCluster(t *testing.T) {
 // The remaining member must never be treated as another cluster.
 func TestRouting_FollowsQuickRemovals(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{})
+	c := cluster.StartT(t, cluster.Options{ExtraFlags: []string{noReconfigCheck}})
 	p := startProxyForPopulatedCluster(t, c)
 	leader, err := c.Leader(t.Context())
 	require.NoError(t, err)

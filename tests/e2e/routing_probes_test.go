@@ -36,7 +36,9 @@ func TestHealthCheck_ReportsMemberStateWithoutCredentials(t *testing.T) {
 	for _, version := range append(binary.EtcdVersions(), binary.Etcd34) {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
-			c := cluster.StartT(t, cluster.Options{Version: version, Size: 2, ExtraFlags: cheapLogins})
+			c := cluster.StartT(t, cluster.Options{
+				Version: version, Size: 2, ExtraFlags: append([]string{noReconfigCheck}, cheapLogins...),
+			})
 			var learner *cluster.Member
 			harness.Eventually(t, "a learner to be added", func() bool {
 				var err error
