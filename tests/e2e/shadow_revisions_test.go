@@ -81,8 +81,10 @@ func TestCheck_FindsRestoreFromDifferentSnapshots(t *testing.T) {
 	for _, m := range b.c.Members {
 		populateKeys(t, b.c, "/of/"+m.Name+"/", 1, 10)
 		for range 300 {
-			b.put("/counter", m.Name)
+			_, err := b.c.Put(t.Context(), "/counter", m.Name)
+			require.NoError(t, err)
 		}
+		require.NoError(t, b.c.WaitApplied(t.Context()))
 		files = append(files, b.saveSnapshot(m, m.Name+".db"))
 		initialCluster = append(initialCluster, m.Name+"="+m.PeerURL)
 	}

@@ -267,7 +267,7 @@ func TestStatus_DescribesDefragmentationOfOnlyMemberCalmly(t *testing.T) {
 
 func TestCheck_SuggestsNoRecoveryForUnknownName(t *testing.T) {
 	t.Parallel()
-	out, _ := harness.RunParallax(t, "check", "--endpoints="+unresolvableURL)
+	out, _ := harness.RunParallax(t, "check", "--wait=0s", "--endpoints="+unresolvableURL)
 	assert.Regexp(t, `(?s)cannot resolve.*1\. .*--endpoints`, out)
 	assert.NotRegexp(t, wrongAdviceRE, out)
 }
