@@ -116,6 +116,7 @@ func TestServe_ServesClientsUnderOverload(t *testing.T) {
 // memory to handle many divergent keys, and that the log says that it does not
 // name them all (the bounded resources guarantee in docs/design/guarantees.md).
 func TestScan_BoundsMemoryWithManyDivergentKeys(t *testing.T) {
+	t.Parallel()
 	const maxRSS = 150 << 20
 	numKeys := testSize(2*incident.MaxKeys, 200_000)
 	c := startDivergentCluster(t, numKeys)
