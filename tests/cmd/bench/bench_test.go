@@ -24,10 +24,16 @@ func TestMain(m *testing.M) {
 func TestBenchmark_RunsEveryWorkloadOnEveryProxy(t *testing.T) {
 	b, err := parseFlags([]string{"-quick", "-rounds=1", "-connections=3,all,parallax"})
 	require.NoError(t, err)
-	// In a smoke test, these sections would only repeat "sidecars" and "polling-30ms".
-	b.sections = slices.DeleteFunc(b.sections, func(s *section) bool {
-		return s.name == "sidecars-30" || s.name == "polling"
-	})
+	// In a smoke test, these sections would only repeat the section in the comment.
+	repeats := []string{
+		"sidecars-30",  // sidecars
+		"polling",      // polling-30ms
+		"harm-100ms",   // harm-2s
+		"harm-10ms",    // harm-2s
+		"lists-500mb",  // lists-60ms
+		"reboot-large", // reboot
+	}
+	b.sections = slices.DeleteFunc(b.sections, func(s *section) bool { return slices.Contains(repeats, s.name) })
 	var output strings.Builder
 	b.logf = t.Logf
 	b.out = &output
