@@ -77,7 +77,7 @@ func (w *trackingWriter) lostWrites(t *testing.T, m *cluster.Member) (missing []
 // Long-lived connections are tested in tests/robustness.
 func TestRouting_LosesNoWritesDuringMemberChurn(t *testing.T) {
 	t.Parallel()
-	c := cluster.StartT(t, cluster.Options{ExtraFlags: []string{noReconfigCheck}})
+	c := cluster.StartT(t, cluster.Options{})
 	p := parallax.StartT(t, parallax.Options{Endpoints: c.Endpoints(), Race: true})
 	for _, m := range c.Members {
 		waitForRoutingState(t, p, m, inRotation)
